@@ -20,6 +20,7 @@ from exo_cli.engine.system.node_options import EMULATE_GPU_ENV
 from exo_cli.engine.system.software.engine_plugins import SCRIPTED_ENGINE_ENV
 
 pytest_plugins = [
+    "tests.support.real_home",
     "tests.support.hint_audit",
     "tests.support.cli_fixtures",
     "tests.support.prerequisites",

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Run "make test" against exo as the README installs it: from a wheel, with the newest dependencies that it allows.
-# The tests run in a copy of the checkout that has no source of its own.
+# The tests run in a copy of the checkout that has no source of its own, and fail if they touch the user's exo folders.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -37,4 +37,20 @@ ln -s "$site/exo_cli" "$site/exo_serve" "$root/build" "$copy"
 ln -s "$venv" "$copy/.venv"
 [ ! -e .uv ] || ln -s "$root/.uv" "$copy"
 
-${MAKE:-make} --no-print-directory -C "$copy" --old-file ready test
+# Guard the real home in every Python process, including those that a test starts with an environment of its own.
+accesses=$scratch/home-accesses
+cp tests/support/home_guard.py "$site/exo_home_guard.py"
+"$venv/bin/python" - "$accesses" >"$scratch/guard" <<'END'
+import sys, exo_home_guard
+print(f"import exo_home_guard; exo_home_guard.guard_folders({exo_home_guard.list_real_folders()!a}, {sys.argv[1]!a})")
+END
+mv "$scratch/guard" "$site/exo_home_guard.pth"
+
+status=0
+${MAKE:-make} --no-print-directory -C "$copy" --old-file ready test || status=$?
+if [ -s "$accesses" ]; then
+    echo "error: these tests touched the real home:" >&2
+    sort -u "$accesses" >&2
+    exit 1
+fi
+exit $status

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -231,10 +232,11 @@ def short_path():
 
 @pytest.mark.skipif(sys.platform != "linux", reason="XDG directories apply only to Linux")
 @pytest.mark.parametrize("session", [True, False])
-def test_different_homes_get_different_sockets(short_path, session):
+def test_different_homes_get_different_sockets(short_path, session, monkeypatch):
+    monkeypatch.setattr(pwd, "getpwuid", lambda _uid: SimpleNamespace(pw_dir="/h/user"))
     # Use a short directory to avoid the fallback for long socket paths.
     environment = {"TMPDIR": str(short_path), "XDG_RUNTIME_DIR": str(short_path if session else short_path / "none")}
-    default = find_paths({**environment, "HOME": pwd.getpwuid(os.getuid()).pw_dir}).control_socket
+    default = find_paths({**environment, "HOME": "/h/user"}).control_socket
     first, second, data = (
         find_paths({**environment, **overrides}).control_socket
         for overrides in ({"HOME": "/h/one"}, {"HOME": "/h/other"}, {"HOME": "/h/one", "XDG_DATA_HOME": "/d"})
