@@ -26,6 +26,7 @@ from exo_cli.engine.core.events import InstanceCreated, NodeGatheredInfo, NodeJo
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.replay.history import IndexedEvent
+from exo_cli.engine.core.replay.log_redaction import LogRedactor
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.scrubbing import OMITTED, mask_node_log, mask_runner_log
 from exo_cli.engine.core.state import State, load
@@ -103,8 +104,9 @@ class BugReport:
             self._learn_values()
             with export.open("wb") as stream:
                 if original.stat().st_size:
+                    writer = ExportWriter(stream, LogRedactor(redactor), first=None)
                     with LogSource(str(original)) as source:
-                        fold_native_log(ExportFold(ExportWriter(stream, redactor, first=None)), source, _SKIP_POLICY)
+                        fold_native_log(ExportFold(writer), source, _SKIP_POLICY)
             events = [line.decode() for line in export.read_bytes().splitlines()]
             incidents = replay(str(export))["item"]["incidents"] if events else []
         nodes = [self._redact_node(node_id, node) for node_id, node in self._nodes.items()]

@@ -26,6 +26,7 @@ from exo_cli.engine.core.protocol.log_format import (
 )
 from exo_cli.engine.core.replay.fold import LogFold, UpstreamFold
 from exo_cli.engine.core.replay.history import UNKNOWN_AUTHOR, IndexedEvent
+from exo_cli.engine.core.replay.log_redaction import LogRedactor
 from exo_cli.engine.core.replay.redaction import Redactor
 from exo_cli.engine.core.replay.reports import TornTail
 from exo_cli.engine.core.state import State
@@ -74,7 +75,7 @@ def export_log(
         raise UsageError("--export requires a file name", "exo replay LOG --export log.exo")
     _, first, last = resolve_negative_indexes(path, None, first, last)
     with LogSource(path) as source, _open_output(file) as stream:
-        writer = ExportWriter(stream, create_redactor() if redact else None, first)
+        writer = ExportWriter(stream, LogRedactor(create_redactor()) if redact else None, first)
         fold = UpstreamExportFold(writer) if source.is_upstream else ExportFold(writer)
         if last is not None:
             fold.stop_at(last)
@@ -112,7 +113,7 @@ class ExportWriter:
     """
 
     file: BinaryIO
-    redaction: Redactor | None
+    redaction: LogRedactor | None
     first: int | None
     n_records: int = 0
     has_header: bool = False
@@ -122,13 +123,14 @@ class ExportWriter:
         """Whether the export has begun. If `first` is set, not even a header is written until that record arrives."""
         return self.first is None or self.has_header
 
-    def write_header(self, header: SegmentHeader, state: State, *, diverged: bool) -> None:
+    def write_header(self, header: SegmentHeader, state: State, *, diverged: bool, is_replaced: bool) -> None:
         """Write a segment header, redacted if required.
 
-        `diverged` means that the header's state hash does not match the replayed `state`.
+        `diverged` means that the header's state hash does not match the replayed `state`, and `is_replaced` that the
+        replay has taken the header's snapshot for its state.
         """
         if self.redaction is not None:
-            header = self.redaction.redact_header(header, state)  # This also computes a new, valid state hash.
+            header = self.redaction.redact_header(header, state, is_continued=self.has_header and not is_replaced)
             update = {"version": __version__}
             if diverged:  # A valid hash would hide the mismatch when the export is replayed.
                 update["state_hash"] = _MISMATCHED_HASH
@@ -136,11 +138,12 @@ class ExportWriter:
         self.has_header = True
         self.file.write(encode_header(header))
 
-    def write_closing(self, closing: SegmentFooter, state: State, *, diverged: bool) -> None:
+    def write_closing(self, closing: SegmentFooter, *, diverged: bool) -> None:
         """Write a segment footer. If redacting, rehash the state, but write a wrong hash if the original `diverged`."""
         if self.redaction is not None:
-            state_hash = _MISMATCHED_HASH if diverged else self.redaction.redact_state(state).hash()
-            closing = closing.model_copy(update={"state_hash": state_hash})
+            closing = self.redaction.redact_footer(closing)
+            if diverged:
+                closing = closing.model_copy(update={"state_hash": _MISMATCHED_HASH})
         self.file.write(encode_footer(closing))
 
     def write_record(self, record: Record, state: State, header_template: SegmentHeader) -> None:
@@ -150,7 +153,7 @@ class ExportWriter:
         if not self.has_header:
             snapshot = {"base_index": state.index, "base_term": state.term, "state": state.dump()}
             header = header_template.model_copy(update={**snapshot, "state_hash": state.hash(), "adopted_from": None})
-            self.write_header(header, state, diverged=False)
+            self.write_header(header, state, diverged=False, is_replaced=True)
         self.n_records += 1
         if self.redaction is not None:
             record = self.redaction.redact_record(record)
@@ -172,6 +175,8 @@ class ExportFold(LogFold):
             if not self.is_done and line.index <= self._stop_index:
                 self._writer.write_record(line, self.state, self._last_header)
             super().feed(line, size)
+            if self._writer.redaction is not None and self._writer.has_header:
+                self._writer.redaction.alias_derived_ids(line, self.state)
         else:
             self._feed_header_or_footer(line, size)
 
@@ -180,14 +185,16 @@ class ExportFold(LogFold):
         is_past_range = self.is_done  # An earlier line has reached the last index to export.
         is_in_range = self._writer.has_reached_range and not is_past_range
         had_hash_mismatch = self.diverged
+        previous_hash = self.state.hash()
         super().feed(line, size)  # This sets `diverged` permanently if the line's state hash is wrong.
         is_first_hash_mismatch = self.diverged and not had_hash_mismatch
         if isinstance(line, SegmentHeader):
             self._last_header = line
             if is_in_range:
-                self._writer.write_header(line, self.state, diverged=is_first_hash_mismatch)
+                is_replaced = self.state.hash() != previous_hash
+                self._writer.write_header(line, self.state, diverged=is_first_hash_mismatch, is_replaced=is_replaced)
         elif is_in_range:
-            self._writer.write_closing(line, self.state, diverged=is_first_hash_mismatch)
+            self._writer.write_closing(line, diverged=is_first_hash_mismatch)
 
 
 class UpstreamExportFold(UpstreamFold):

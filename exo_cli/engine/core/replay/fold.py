@@ -60,7 +60,7 @@ DOMINANT_MIN_EVENTS, DOMINANT_MIN_SHARE = 300, 0.2
 MAX_STOPPED_RUNNERS = 10_000
 MAX_UNKNOWN_TYPES = 32
 # These events fill most of a log, and change whether a model can answer only if they yield a signal.
-_ROUTINE_EVENTS = frozenset({RunnerStatusUpdated, TaskCreated, TaskStatusUpdated, TaskDeleted, NodeDownloadProgress})
+ROUTINE_EVENTS = frozenset({RunnerStatusUpdated, TaskCreated, TaskStatusUpdated, TaskDeleted, NodeDownloadProgress})
 
 
 class LogFold:
@@ -341,7 +341,7 @@ class LogFold:
         if extract_signal and (signal := extract_signal(self.state, event)):
             self.incidents.observe(signal, index, at)
             return True
-        return type(event) not in _ROUTINE_EVENTS
+        return type(event) not in ROUTINE_EVENTS
 
     def _start_checker(self) -> InvariantChecker:
         self._checker = InvariantChecker(self.state, self.findings, timed=self.timed)
