@@ -174,6 +174,11 @@ class Declaration(FrozenModel):
         return (*self.history, current) if current.number else ()
 
     @property
+    def is_rebuilt(self) -> bool:
+        """Whether an upgrade made it from the placements of an older log, and the owner has not changed it since."""
+        return not self.declaration_id and self.revision.number > 0 and self.revision.action == "apply"
+
+    @property
     def lineage(self) -> tuple[str, ...]:
         """The `ancestor_ids` of its successor."""
         return tuple(filter(None, (*self.ancestor_ids, self.declaration_id)))[-MAX_ANCESTORS:]

@@ -11,7 +11,8 @@ from typing import Final
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol.upgrade_placements import (
     complete_declaration,
-    extract_constraints,
+    keep_constraints,
+    restore_owner,
     upgrade_event,
     upgrade_snapshot,
 )
@@ -69,20 +70,19 @@ def _upgrade_format_8(document: JsonObject) -> None:
     for failures in document.get("failures", {}).values():
         if runner := document["runners"].get(failures["runner_id"]):
             failures.setdefault("defect", runner["status"].get("defect"))
-    if document.get("type") == "PlacementAdopted" and "min_nodes" in document["placement"]:
-        document["constraints"] = extract_constraints(document["placement"])  # Format 9 declares them instead.
+    if document.get("type") == "PlacementAdopted":
+        keep_constraints(document)  # Format 9 declares those of a saved placement instead.
 
 
 def _upgrade_format_9(document: JsonObject) -> None:
     """Drop unused fields, and turn every form of desired state into declarations.
 
-    An instance of format 1, which later snapshots still held, had no placement, and ended with any of its nodes.
+    An instance of format 1, which later snapshots still held, had no placement until a later master adopted it.
     """
     for instance in _iter_instances(document):
         instance.pop("defaults_to_tls", None)
         if not instance.get("placement"):
-            placement = {"placement_id": instance["instance_id"], "min_nodes": len(instance["shards"])}
-            instance["placement"] = placement | {"reschedule": False}
+            instance["placement"] = {"placement_id": instance["instance_id"], "min_nodes": len(instance["shards"])}
     for instance_id, tombstone in document.get("endings", {}).items():
         tombstone.pop("since", None)
         tombstone.pop("path", None)
@@ -129,11 +129,13 @@ def complete_state(state: State, log_format: int) -> None:
     A follower whose result differs from the master's takes the master's snapshot.
     """
     if log_format >= 10:  # Its records state the declarations, the roster and the cordons in full.
+        for model_id, declaration in state.declarations.items():
+            state.declarations[model_id] = restore_owner(declaration)
         return
 
     for model_id, declaration in list(state.declarations.items()):
         del state.declarations[model_id]
-        if (completed := complete_declaration(state, declaration, log_format)).groups:
+        if (completed := complete_declaration(state, declaration)).groups:
             state.declarations[model_id] = completed
 
     # The roster began in format 7, and its tags became smaller in format 9.

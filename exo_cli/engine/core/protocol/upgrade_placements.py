@@ -22,9 +22,15 @@ _RETIRING_KEEP_ALIVE = 1
 _MOVED_KEYS = (*Constraints.model_fields, "is_auto", "is_saved")
 
 
-def extract_constraints(placement: JsonObject) -> JsonObject:
+def _extract_constraints(placement: JsonObject) -> JsonObject:
     """Return the fields of an old placement that are now in its replica's spec."""
     return {key: placement[key] for key in Constraints.model_fields if key in placement}
+
+
+def keep_constraints(event: JsonObject) -> None:
+    """Move the constraints of an old `PlacementAdopted` to where they amend the replica's spec."""
+    if "min_nodes" in event["placement"]:
+        event["constraints"] = _extract_constraints(event["placement"])
 
 
 def _strip(placement: JsonObject) -> JsonObject:
@@ -36,7 +42,9 @@ def _split_instance(instance: JsonObject) -> JsonObject:
     placement = instance["placement"]
     stripped = instance | {"placement": _strip(placement)}
     spec = ModelSpec.of(Instance.model_validate(stripped))
-    spec = spec.amend(**dict(Constraints.model_validate(extract_constraints(placement))))
+    spec = spec.amend(**dict(Constraints.model_validate(_extract_constraints(placement))))
+    if "reschedule" not in placement:  # Format 1 ended an instance with any of its nodes, though nobody stated that.
+        spec = copy_with(spec, {"reschedule": False})
     if placement.get("is_auto"):
         spec = spec.amend(strategy=AUTO_STRATEGY)
     source = Source.OWNER if placement.get("is_saved") else Source.REQUEST
@@ -76,6 +84,8 @@ def upgrade_event(event: JsonObject) -> None:
         case "PlacementAdopted":
             if event["placement"].get("is_saved"):
                 event["source"] = Source.OWNER.value
+            else:
+                keep_constraints(event)
             event["placement"] = _strip(event["placement"])
         case "KeepAliveChanged":
             event.setdefault("is_declared", event.get("keep_alive_seconds") != _RETIRING_KEEP_ALIVE)
@@ -147,7 +157,30 @@ def _keep_old_version(state: State, declaration: Declaration) -> Declaration:
     return copy_with(declaration, {"groups": tuple(map(_build_unloaded_group, specs))})
 
 
-def complete_declaration(state: State, declaration: Declaration, log_format: int) -> Declaration:
+def _complete_group(group: Group) -> Group:
+    """Make a group that runs for good the owner's. If nobody declared it, it reschedules unless it says otherwise."""
+    if group.source is Source.OWNER:
+        return group
+    spec = group.spec
+    if spec.reschedule or "reschedule" not in spec.stated:
+        stated = tuple(key for key in spec.stated if key != "reschedule")
+        spec = copy_with(spec, {"reschedule": True, "stated": stated})
+    source = Source.OWNER if spec.keep_alive_seconds is None else Source.REQUEST
+    return copy_with(group, {"spec": spec, "source": source})
+
+
+def restore_owner(declaration: Declaration) -> Declaration:
+    """Return a declaration of format 10 with the groups that the upgrade to that format had left to a request.
+
+    It did so if they did not reschedule.
+    """
+    if not declaration.is_rebuilt or declaration.specs:
+        return declaration
+    groups = (group if group.spec.reschedule else _complete_group(group) for group in declaration.groups)
+    return copy_with(declaration, {"groups": tuple(groups)})
+
+
+def complete_declaration(state: State, declaration: Declaration) -> Declaration:
     """Return the declaration with which a node continues from an older log.
 
     What runs for good becomes the owner's, because those formats exported it, and did not mark a file's further tables.
@@ -156,15 +189,7 @@ def complete_declaration(state: State, declaration: Declaration, log_format: int
     """
     if declaration.error_message:
         declaration = _keep_old_version(state, declaration)
-    groups = list[Group]()
-    for group in declaration.groups:
-        spec = group.spec
-        if log_format == 1:
-            spec = copy_with(
-                spec, {"reschedule": True, "stated": tuple(key for key in spec.stated if key != "reschedule")}
-            )
-        is_temporary = spec.keep_alive_seconds is not None or not spec.reschedule
-        groups.append(copy_with(group, {"spec": spec, "source": group.source if is_temporary else Source.OWNER}))
+    groups = [_complete_group(group) for group in declaration.groups]
     obsolete = tuple(
         copy_with(each.spec, {"replicas": len(each.replicas)}) for each in groups if not each.spec.replicas
     )

@@ -234,8 +234,25 @@ def _list_amendments(
     old = spec_of(state, instance)
     keys = {"reschedule", "nodes", "min_nodes", "layers", "strategy", "keep_alive_seconds", "pin"}
     keys &= list_stated_keys(declaration, old, spec)
-    in_force = copy_with(old, {"keep_alive_seconds": instance.keep_alive_seconds, "pin": instance.is_pinned})
-    return compare_options(state, in_force, spec, keys)
+    if state.declarations[declaration.model_id].is_rebuilt:
+        keys -= _list_unrecorded_keys(state, instance)
+    values = {
+        "strategy": old.strategy or instance.strategy,
+        "keep_alive_seconds": instance.keep_alive_seconds,
+        "pin": instance.is_pinned,
+    }
+    return compare_options(state, copy_with(old, values), spec, keys)
+
+
+def _list_unrecorded_keys(state: State, instance: Instance) -> set[str]:
+    """Return the constraints that a file may have had before format 9, when a matching instance did not record them."""
+    if state.declarations[instance.served_card.model_id].is_exclusive:
+        return set()
+    spec = spec_of(state, instance)
+    keys = {"nodes", "min_nodes", "layers"} - {*spec.stated}
+    if spec.min_nodes == len(instance.shards):  # Format 1 has only this count.
+        keys.add("min_nodes")
+    return keys
 
 
 def _explain_deletion(state: State, instance: Instance, declaration: Declaration) -> tuple[str, list[rpc.Difference]]:
