@@ -53,4 +53,4 @@ if [ -s "$accesses" ]; then
     sort -u "$accesses" >&2
     exit 1
 fi
-exit $status
+exit "$status"
