@@ -42,7 +42,9 @@ accesses=$scratch/home-accesses
 cp tests/support/home_guard.py "$site/exo_home_guard.py"
 "$venv/bin/python" - "$accesses" >"$scratch/guard" <<'END'
 import sys, exo_home_guard
-print(f"import exo_home_guard; exo_home_guard.guard_folders({exo_home_guard.list_real_folders()!a}, {sys.argv[1]!a})")
+# Some tests list the modules that a command loads, so the guard removes itself from them.
+guard = f"sys.modules.pop('exo_home_guard').guard_folders({exo_home_guard.list_real_folders()!a}, {sys.argv[1]!a})"
+print(f"import sys, exo_home_guard; {guard}")
 END
 mv "$scratch/guard" "$site/exo_home_guard.pth"
 
