@@ -10,6 +10,7 @@ from exo_serve.launch.placement import ModelRequest, prepare_instance
 from tests.support.households import (
     ETHERNET,
     HOUSEHOLDS,
+    RPC_BUILD,
     make_household,
     make_link_lossy,
     make_mac,
@@ -81,6 +82,7 @@ def test_fit_predicts_for_a_lone_machine_what_a_pair_gets():
 
 @pytest.mark.long
 def test_fit_names_a_useless_split_and_a_larger_model():
-    assert "does little" in describe(MAC, TWIN, link=SLOW_LINK)[0]
+    macs = (make_mac(name, 64, 350, llama_rpc=RPC_BUILD) for name in ("mac", "twin"))
+    assert "does little" in describe(*macs, link=SLOW_LINK)[0]
     [note] = describe(make_mac("a", 16), make_mac("b", 16))
     assert re.fullmatch(r"a split gives an agent gpt-oss-20b at \d+ s per step; a alone would run qwen3.5-9b .*", note)

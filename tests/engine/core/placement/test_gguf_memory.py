@@ -4,6 +4,7 @@ import os
 import re
 import subprocess
 import tempfile
+from pathlib import Path
 
 import pytest
 
@@ -14,6 +15,7 @@ from exo_cli.engine.core.placement.offload import DEVICE_MARGIN_BYTES, GPU_LIBRA
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.inference.llamacpp.settings import plan_settings, server_arguments
 from exo_cli.engine.store.inventory import read_gguf
+from exo_cli.engine.system.software.llama_server import file_stamp, read_help_words
 from tests.engine.inference.llamacpp_env import require_lavapipe_env
 from tests.support.builders import make_state
 from tests.support.machines import GIB, MIB, make_card_device, make_machine
@@ -115,6 +117,8 @@ def test_reservations_cover_the_cache_of_every_pass(name, card_gib, tmp_path):
 
 def compare_reservations(instance, path, max_ratio=1.15, options=()):
     [shard], card, kv_bits = instance.shards, instance.model_card, instance.kv_bits
+    program = Path(require_lavapipe_env()["EXO_LLAMA_SERVER"])
+    options = {*options, *read_help_words(program, file_stamp(program)) & {"--load-mode"}}
     reported = report_buffers(server_arguments(plan_settings(instance, shard, path), options))
 
     assert reported.keys() == {"Host", *(each.llamacpp_name for each in shard.devices)}
