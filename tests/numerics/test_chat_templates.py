@@ -18,7 +18,7 @@ from exo_cli.engine.inference.text.control_tokens import ControlTokens
 from exo_cli.engine.inference.text.output_parser import detect_reasoning_markers
 from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
-from exo_cli.engine.inference.text.tool_formats import detect_tool_format
+from exo_cli.engine.inference.text.tool_detection import detect_tool_format
 from exo_cli.engine.inference.text.tool_parser import to_openai_tools
 from tests.engine.inference.llamacpp_env import require_llama_source
 from tests.engine.inference.tiny_models import write_tokenizer

@@ -13,7 +13,8 @@ from exo_cli.engine.inference.text.chat_template import ChatTemplate
 from exo_cli.engine.inference.text.control_tokens import ControlTokens
 from exo_cli.engine.inference.text.output_parser import HARMONY_MARKERS, ReasoningMarkers
 from exo_cli.engine.inference.text.prompt import prepare_prompt
-from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS, detect_tool_format
+from exo_cli.engine.inference.text.tool_detection import detect_tool_format
+from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
 from tests.engine.inference.llamacpp_env import require_llama_source
 
 pytestmark = [pytest.mark.numerics, pytest.mark.needs("llama-source")]

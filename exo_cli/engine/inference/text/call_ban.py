@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from exo_cli.engine.core.tasks import Bias, ChatParams
 from exo_cli.engine.inference.text.chat_template import ChatTemplate
-from exo_cli.engine.inference.text.tool_formats import detect_tool_format
+from exo_cli.engine.inference.text.tool_detection import detect_tool_format
 from exo_cli.engine.inference.text.tool_parser import PYTHON_TAG
 
 _BAN = -1e4

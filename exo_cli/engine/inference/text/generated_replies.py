@@ -23,7 +23,7 @@ from exo_cli.engine.inference.text.chat_template import ChatTemplate, to_templat
 from exo_cli.engine.inference.text.control_tokens import BREAK, ControlTokens
 from exo_cli.engine.inference.text.conversation import PROBE_QUESTION
 from exo_cli.engine.inference.text.output_parser import OutputParser
-from exo_cli.engine.inference.text.tool_formats import detect_tool_format
+from exo_cli.engine.inference.text.tool_detection import detect_tool_format
 
 _MAX_OPENING_CHARS = 64
 _MAX_CACHED_REPLIES = 4096

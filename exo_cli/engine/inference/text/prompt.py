@@ -24,7 +24,7 @@ from exo_cli.engine.inference.text.output_parser import (
 )
 from exo_cli.engine.inference.text.reasoning_history import inline_reasoning, preserve_reasoning
 from exo_cli.engine.inference.text.reasoning_warning import explain_missing_reasoning
-from exo_cli.engine.inference.text.tool_formats import detect_tool_format
+from exo_cli.engine.inference.text.tool_detection import detect_tool_format
 from exo_cli.engine.inference.text.tool_parser import ToolCallFormat
 from exo_cli.engine.inference.text.tool_prompt import inline_tools
 

@@ -15,7 +15,7 @@ from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError, GenerationResult, TextDelta
 from exo_cli.engine.inference.mlx.generation.request import Request
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
-from exo_cli.engine.inference.text.tool_formats import detect_tool_format
+from exo_cli.engine.inference.text.tool_detection import detect_tool_format
 from exo_cli.engine.store.sampling_defaults import find_sampling_defaults
 from tests.engine.inference.tiny_models import CONFIGS, write_tokenizer
 

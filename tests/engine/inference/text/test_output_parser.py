@@ -15,7 +15,8 @@ from exo_cli.engine.inference.text.output_parser import (
     ReasoningMarkers,
     detect_reasoning_markers,
 )
-from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS, detect_tool_format
+from exo_cli.engine.inference.text.tool_detection import detect_tool_format
+from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
 from exo_cli.engine.inference.text.tool_parser import ToolCallParser
 from tests.support.tiers import sample_first
 
