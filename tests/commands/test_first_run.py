@@ -256,9 +256,9 @@ def test_node_that_refuses_the_trust_option_is_reported(household, monkeypatch):
     assert household.output.count("warning: the node still lacks --trust-local-users") == 2
 
 
-def link_installed_build(tag):
+def link_installed_build(tag, variant="cuda-12.8"):
     """Make a program that reports `tag` the build that exo has installed."""
-    folder = find_paths().llama_builds / f"{tag}-cuda-12.8-01234567"
+    folder = find_paths().llama_builds / f"{tag}-{variant}-01234567"
     folder.mkdir(parents=True)
     write_dated_program(folder, int(tag[1:]), reported_number=int(tag[1:]))
     folder.with_name("current").symlink_to(folder)
@@ -273,6 +273,13 @@ def test_older_build_is_offered_its_upgrade_once(household, home, tag, n_offers)
     household.follow("nvidia", CHAT)
     assert sum("Download llama.cpp" in text for _, text in household.questions) == n_offers
     assert household.output.count("is out of date") == n_offers
+
+
+def test_last_rocm_build_is_offered_no_other_backend(household):
+    link_installed_build("b13468", "rocm-7.2")
+    household.builds["desk"] = "cuda"
+    household.follow("nvidia", CHAT)
+    assert not any("Download llama.cpp" in text for _, text in household.questions)
 
 
 def test_failed_upgrade_does_not_end_a_chat(household, monkeypatch):
@@ -294,7 +301,7 @@ def test_model_that_needs_a_newer_build_is_offered_one(household, monkeypatch, t
         raise BadStateError(f"unknown model architecture: 'qwen4'; {NEEDS_NEWER_LLAMACPP}", "exo engine install")
 
     if tag:
-        link_installed_build(tag)
+        link_installed_build(tag, "cpu")
     monkeypatch.setattr(StandInNode, "place", fail)
     household.follow("no-gpu", [("desk", ["place", "qwen3.5-4b"])], ExitCode.BAD_STATE)
     assert household.builds == builds

@@ -102,12 +102,11 @@ class GpuSetup:
             self._offer_upgrade(state)
 
     def _offer_upgrade(self, state: State) -> None:
-        """Offer to replace a build that exo has installed, if it is older. Its folder is named after its tag."""
-        program = find_installed_program()
-        installed = re.match(r"b([0-9]{1,9})-", program.parent.name) if program else None
-        if installed is None or not self._is_older(int(installed[1])):
+        """Offer to replace a build that exo has installed, if it is older. No later release has ROCm."""
+        installed = _read_installed_name()
+        if installed is None or not self._is_older(int(installed["number"])) or installed["backend"] == "rocm":
             return
-        self._console.info(f"llama.cpp b{installed[1]} is out of date, and may not run the newest models.")
+        self._console.info(f"llama.cpp b{installed['number']} is out of date, and may not run the newest models.")
         if len(state.nodes) > 1:
             self._console.info("Upgrade the other machines too, because a split needs the same build on each.")
         if self._ask_to_install():
@@ -118,19 +117,21 @@ class GpuSetup:
         return self._ask(f"Download llama.cpp {self._tag} (under 1 GB), and restart the node?", "exo engine install")
 
     def _try_upgrade(self) -> bool:
-        """Like `_install`, but any failure is only a warning, because the old build remains."""
+        """Like `_install`, but keep a GPU's backend. Any failure is only a warning, because the old build remains."""
+        installed = _read_installed_name()
+        backend = installed["backend"] if installed else "cpu"
         try:
-            return self._install()
+            return self._install(AUTO if backend == "cpu" else backend)
         except ExoError as error:
             self._console.warning(error.message, *error.hints)
             return False
 
-    def _install(self) -> bool:
+    def _install(self, default_backend: str = AUTO) -> bool:
         """Install the release and restart the node. If no build for this machine is found, warn and return False."""
         from exo_cli.commands.engine.installer import Installer
 
         installer = Installer(self._host)
-        backend = _read_install_setting("backend") or AUTO
+        backend = _read_install_setting("backend") or default_backend
         try:
             packages = installer.select_release(self._tag, _read_install_setting("mirror"), backend)
             packages_to_try = installer.drop_unfit(packages)
@@ -180,6 +181,12 @@ class GpuSetup:
         command = [sys.executable, "-P", "-m", "exo_cli", "node", "restart", *options]
         if subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode:
             raise FailedError("the node has not restarted", "exo doctor")
+
+
+def _read_installed_name() -> re.Match[str] | None:
+    """Return the `number` and `backend` of the build that exo has installed. Its folder is named after them."""
+    program = find_installed_program()
+    return re.match(r"b(?P<number>[0-9]{1,9})-(?P<backend>[a-z]+)", program.parent.name) if program else None
 
 
 def _read_install_setting(option: str) -> str | None:

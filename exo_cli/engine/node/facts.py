@@ -29,7 +29,6 @@ from exo_cli.engine.system.machine.memory_monitor import MemoryMonitor, RunnerPr
 from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.software.build import running_package
 from exo_cli.engine.system.software.llama_rpc import probe_rpc
-from exo_cli.engine.system.software.llama_server import AUTO, resolve_setting
 from exo_cli.engine.system.software.llama_version import caches_experts_in_graph, find_max_build, limits_logits
 
 FACTS_REFRESH_SECONDS = 10.0
@@ -47,7 +46,6 @@ class FactsProbe:
         inventory = discover_devices(options)
         if inventory.build and inventory.build.fault:
             _LOG.warning("this llama.cpp build is not used: %s", inventory.build.fault)
-        self._has_own_llama_build = resolve_setting(options.llama_server) != AUTO  # The next line overrides `auto`.
         os.environ.update(inventory.environment)
         self._monitor = MemoryMonitor(inventory)
         self._llama_build = inventory.build if inventory.build and not inventory.build.fault else None
@@ -91,7 +89,7 @@ class FactsProbe:
         updates["llama_rpc"] = await trio.to_thread.run_sync(probe_llama_rpc)
         updates["limits_logits"] = await trio.to_thread.run_sync(limits_logits, self._llama_build)
         updates["caches_experts_in_graph"] = await trio.to_thread.run_sync(caches_experts_in_graph, self._llama_build)
-        if self._llama_build and self._has_own_llama_build:
+        if self._llama_build:
             updates["max_llama_build"] = await trio.to_thread.run_sync(find_max_build, self._llama_server)
         updates |= {"is_restarting": self.is_restarting, "is_on_demand": self.is_on_demand}
         updates |= {"is_stopping": self._stopping.is_set(), "build": running_package().build}

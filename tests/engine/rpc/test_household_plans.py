@@ -15,7 +15,16 @@ from exo_serve.launch.agents import AGENTS
 from exo_serve.launch.placement import ModelRequest, prepare_instance
 from tests.support import stand_in_node
 from tests.support.builders import make_state
-from tests.support.households import HOUSEHOLDS, WIFI, make_gpu, make_household, make_mac, make_pc, with_speed
+from tests.support.households import (
+    HOUSEHOLDS,
+    RPC_BUILD,
+    WIFI,
+    make_gpu,
+    make_household,
+    make_mac,
+    make_pc,
+    with_speed,
+)
 from tests.support.launch_host import make_launch_host
 from tests.support.stand_in_node import StandInNode
 from tests.support.tiers import sample, sample_first
@@ -240,3 +249,15 @@ def test_busy_model_makes_place_take_another_format_and_a_request_wait(monkeypat
 def test_hint_keeps_the_engine_that_was_asked_for():
     error = refuse("mac-24", "qwen3-14b", engine="mlx", context_tokens=40_960, min_nodes=2)
     assert error.hints[0].startswith("exo place qwen3-14b --engine mlx")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("name", "sizes"), [("gemma4-26b-a4b", [(32, 8), (32, 8)]), ("qwen3-30b-a3b", [(64, 16), (16, 8)])]
+)
+def test_near_tie_of_a_split_and_one_node_does_not_cut_the_default_context(name, sizes):
+    pcs = [
+        with_speed(make_pc(f"pc{index}", ram_gib, make_gpu(card_gib, llamacpp="cuda"), llama_rpc=RPC_BUILD))
+        for index, (ram_gib, card_gib) in enumerate(sizes)
+    ]
+    assert StandInNode(make_household(*pcs)).place(name, dry_run=True)["item"]["context_tokens"] >= 32_768

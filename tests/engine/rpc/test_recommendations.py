@@ -179,7 +179,7 @@ def test_model_that_only_mlx_vlm_implements_is_not_recommended_on_mlx():
 
 @pytest.mark.long
 @pytest.mark.parametrize(("build", "name"), [(12968, "qwen3.6-35b-a3b"), (12969, "qwen4-35b-a3b")])
-def test_users_own_build_gets_only_models_that_it_loads(build, name):
+def test_build_gets_only_models_that_it_loads(build, name):
     state = make_state(nodes={"pc": MACHINES["pc"].model_copy(update={"max_llama_build": build})})
     assert Recommender(state, "auto", ()).recommend("agent")["name"] == name
 

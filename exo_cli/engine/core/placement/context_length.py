@@ -135,9 +135,11 @@ def _is_as_good(longer: Plan, plan: Plan) -> bool:
 
     If `--strategy auto` has moved it to other nodes, it must also be about as fast.
     """
-    if len(longer.shards) > len(plan.shards) and {*plan.node_ids}.isdisjoint(longer.node_ids):
-        # A split on other nodes may have won on time. What counts is that the context does not need it.
+    if len(longer.shards) > len(plan.shards):
+        # A split may have won on time. What counts is that the context does not need it.
         longer = _rebuild(plan, longer.context_tokens)
+    elif len(longer.shards) < len(plan.shards) and not any(shard.has_cpu_layers for shard in longer.shards):
+        return not longer.mapped_bytes and keeps_safeguards(longer, plan)  # Fewer nodes have won on time.
     if _summarize_layout(longer) != _summarize_layout(plan) or not keeps_safeguards(longer, plan):
         return False
     if plan.problem.is_auto and {*longer.node_ids} != {*plan.node_ids}:

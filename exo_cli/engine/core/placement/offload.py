@@ -102,6 +102,10 @@ class Settings(NamedTuple):
     allows_lookup: bool = True
     caches_experts: bool = False
 
+    def add_prompt_cache(self) -> Settings:
+        """Return these settings with what the smallest in `SETTINGS` that has a prompt cache has."""
+        return self._replace(has_prompt_cache=True, n_checkpoints=_N_CHECKPOINTS, allows_lookup=True)
+
 
 SETTINGS = (
     Settings(2, MAX_SLOTS),

@@ -296,7 +296,11 @@ def _find_setup_steps(state: State, request: PlacementRequest) -> Sequence[_Setu
 
 def assume_gpu_builds(state: State) -> State:
     """Return the state as it would be if every node had a llama.cpp that can use its GPUs."""
-    return _change_node_facts(state, [_install_llamacpp, _enable_gpus])
+    return _change_node_facts(state, [_install_llamacpp, _enable_gpus, _update_llamacpp])
+
+
+def _update_llamacpp(facts: NodeFacts) -> NodeFacts:
+    return copy_with(facts, {"max_llama_build": None, "caches_experts_in_graph": True})
 
 
 def _change_node_facts(state: State, changes: Sequence[Callable[[NodeFacts], NodeFacts]]) -> State:

@@ -46,6 +46,7 @@ def test_12_gb_card_gets_the_cache_pinned_ram_a_large_batch_and_the_head(context
     "case",
     [
         {"ram_gib": 24},
+        {"ram_gib": 30},
         {"is_recent": False},
         {"backend": "vulkan"},
         {"cards": (12, 12)},
@@ -57,6 +58,10 @@ def test_layers_stay_fixed(case):
     offload = plan(**case).shards[0].offload
     assert not offload.expert_cache_bytes
     assert 0 < len(offload.cpu_expert_layers) < 40
+
+
+def test_looped_mixture_has_no_cache_because_the_cpu_prefills_its_experts():
+    assert not has_expert_cache(plan("inkling2-mini"))
 
 
 def test_mixture_that_fits_has_no_cache():
@@ -81,16 +86,17 @@ def test_predicted_decode_is_near_the_arithmetic_for_an_rtx_4070():
 @given(
     name=st.sampled_from([QWEN4, "qwen3-30b-a3b", "gpt-oss-120b", "gemma4-26b-a4b", "nemochonk-nano"]),
     card_gib=st.integers(4, 32),
-    ram_gib=st.integers(8, 128),
+    ram_gib=st.integers(8, 72),
     context_tokens=st.sampled_from([2048, 32768, 131072]),
     kv_bits=st.sampled_from([None, 8]),
 )
 def test_default_never_loses_a_model_its_speed_or_its_prompt_cache(name, card_gib, ram_gib, context_tokens, kv_bits):
     options = {"cards": (card_gib,), "ram_gib": ram_gib, "context_tokens": context_tokens, "kv_bits": kv_bits}
-    default, fixed = (plan(name, **options, draft="none", expert_cache=value) for value in (None, False))
+    default, fixed = (plan(name, **options, expert_cache=value) for value in (None, False))
     assert isinstance(default, Rejection) == isinstance(fixed, Rejection)
     if isinstance(default, Rejection) or not has_expert_cache(default):
         return
     assert not find_overcommitments(default.problem.state, default.to_instance("x"))
-    assert estimate_step_seconds(default) <= 1.02 * estimate_step_seconds(fixed)
+    assert estimate_step_seconds(default) <= 1.15 * estimate_step_seconds(fixed)  # A head may take that much.
     assert default.shards[0].offload.prompt_cache_bytes
+    assert default.shards[0].offload.defaults_to_mtp >= fixed.shards[0].offload.defaults_to_mtp

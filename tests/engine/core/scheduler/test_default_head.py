@@ -133,7 +133,9 @@ def test_requested_lookup_stays_although_it_is_slow():
 @pytest.mark.parametrize("context_tokens", [None, 65536])
 def test_head_beside_experts_in_ram_displaces_few_of_them_and_costs_no_context(context_tokens):
     default, plain = (
-        place(make_card_pc(12), "qwen3.6-35b-a3b", context_tokens=context_tokens, draft=draft).instance
+        place(
+            make_card_pc(12), "qwen3.6-35b-a3b", context_tokens=context_tokens, draft=draft, expert_cache=False
+        ).instance
         for draft in (None, "none")
     )
     plan, plain_plan = default.shards[0].offload, plain.shards[0].offload

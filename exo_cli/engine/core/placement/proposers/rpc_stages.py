@@ -34,6 +34,7 @@ from exo_cli.engine.core.placement.proposers.cuts import align_to_cuts
 from exo_cli.engine.core.placement.proposers.expert_cache import (
     estimate_step_seconds,
     has_expert_cache,
+    leaves_spare_ram,
     plan_expert_cache,
 )
 from exo_cli.engine.core.placement.speed import MIN_ESTIMATED_RATIO, SpeedSource
@@ -127,7 +128,7 @@ class StagePlanner:
             return cached or self._select_paged_cache(fixed, layout, settings)
         if command.expert_cache is False or not self._runs_cache_in_graph(plan):
             return fixed
-        if plan_if_fits(settings._replace(caches_experts=True, has_prompt_cache=True)) is None:
+        if not leaves_spare_ram(plan_if_fits, settings):
             return fixed
         cached = plan_expert_cache(plan_if_fits, settings, plan.context_tokens)
         return min(fixed, cached or fixed, key=estimate_step_seconds)
@@ -141,6 +142,8 @@ class StagePlanner:
         """Return whether a plan has one node and one GPU, which would handle an expert cache without the CPU."""
         shard, *other_shards = plan.shards
         if other_shards or len(shard.devices) != 1:
+            return False
+        if (gguf_layout := self._problem.card.gguf_layout) and gguf_layout.is_looped:  # The CPU prefills its experts.
             return False
         budget = self._to_machine_budget(shard.node_id, self._problem.ledger.budget(shard.node_id))
         [device] = (device for device, _ in budget.devices if device.device_id == shard.devices[0].device_id)
