@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from enum import StrEnum
 from functools import cache, partial
-from itertools import dropwhile
+from itertools import dropwhile, takewhile
 from pathlib import Path
 from stat import S_IFDIR, S_IFMT, S_IFREG
 from typing import NamedTuple
@@ -28,6 +28,7 @@ _GENERATED_FOLDER_MARKERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
 _SECRET_NAME = re.compile(
     r"(.*\.(env|pem|key|ppk|p12|pfx|jks|kdbx|secret|token|tfvars|tfstate)|\.env\..*|\.(netrc|npmrc|pypirc|pgpass)"
     r"|kubeconfig|secret\.next|.*-key(\.previous)?|keys(\.txt)?|(.*[._-])?token(\.txt|\.json)?|env(?=\.)"
+    r"|id_(rsa|dsa|ecdsa|ed25519)([_-][\w-]+)?(\.txt)?"
     r"|(.*[._-])?(secrets?|credentials?|passwords?|api[_-]?keys?)(([._-].*)?\.(json|ya?ml|toml|ini|txt|csv))?)"
     r"(~|[._-](bak|backup|old|orig|enc|local|dev|development|staging|prod|production))*",
     re.IGNORECASE,
@@ -94,27 +95,24 @@ class FileLister:
         self._encoding = encoding or "utf-8"
         self._binding_rules = dict[str, list[_IgnoreRule]]()
         """Git's rules for each folder that `check_names` has passed. They do not give way in its next walk."""
+        self._ignored_but_read = list[str]()
 
-    def check_names(self, names: Sequence[str], hint: str) -> list[str]:
-        """Return names that a wildcard may have matched, without dependencies, caches and what Git ignores.
+    def check_names(self, names: Sequence[str], hint: str | None = None) -> list[str]:
+        """Return names that a wildcard may have matched, without secrets, dependencies, caches and what Git ignores.
 
-        Raises BadDataError with `hint` if a file may be secret, because the user may have typed its name.
+        With `hint`, a file that may be secret raises BadDataError instead.
         """
-        if secrets := [name for name in names if self._is_secret_file(name)]:
+        secrets = dict.fromkeys(filter(self._is_secret_file, names), SkipReason.SECRET)
+        if secrets and hint:
             raise BadDataError(f"possibly secret, so nothing is sent: {', '.join(secrets)}", hint)
         generated = dict.fromkeys(filter(_is_generated, names), SkipReason.GENERATED)
-        skipped = dict.fromkeys(self._find_ignored(names), SkipReason.IGNORED) | generated
+        skipped = dict.fromkeys(self._find_ignored(names), SkipReason.IGNORED) | generated | secrets
         self.skipped |= skipped
         return [name for name in names if name not in skipped]
 
     def _find_ignored(self, names: Sequence[str]) -> list[str]:
-        """Return the names that Git ignores below their common folder, which the user must have typed.
-
-        Files count only if the names are all that their folders hold, as from `*`, and Git does not ignore them all.
-        """
+        """Return the names that Git ignores below their common folder, or none if its rules would leave no file."""
         paths = {name: _resolve_parent(name) for name in names if os.path.lexists(name)}
-        if not _lists_whole_folders(set(paths.values())):
-            paths = {name: path for name, path in paths.items() if os.path.isdir(name)}
         if not paths:
             return []
         top = Path(os.path.commonpath([_resolve_parent(name).parent for name in names]))
@@ -131,15 +129,30 @@ class FileLister:
             return _is_ignored(path, load_rules(path.parent), is_folder=is_folder)
 
         ignored = list[str]()
+        rules_by_folder = dict[str, list[_IgnoreRule]]()
         for name, path in paths.items():
             if is_ignored(path, is_folder=os.path.isdir(name)):
                 ignored.append(name)
             elif os.path.isdir(name):
                 is_inside = path != top and not os.path.islink(path)
-                self._binding_rules[name] = load_rules(path.parent) if is_inside else _load_outer_rules(path.resolve())
-        if len(ignored) == len(paths):
-            return list(filter(os.path.isdir, ignored))
+                rules_by_folder[name] = load_rules(path.parent) if is_inside else _load_outer_rules(path.resolve())
+        emptied = [name for name, rules in rules_by_folder.items() if self._is_emptied(name, rules)]
+        if {*ignored, *emptied} == set(names):
+            self._ignored_but_read += names
+            return []
+        if _is_in_ignored_folder(top):
+            self._ignored_but_read += paths
+        self._binding_rules |= rules_by_folder
         return ignored
+
+    def _is_emptied(self, folder: str, rules: list[_IgnoreRule]) -> bool:
+        """Return whether Git's rules leave no file in a folder."""
+        has_ignored = False
+        for entry in self._scan(Path(folder), Path(os.path.realpath(folder)), rules):
+            if entry.reason is None:
+                return False
+            has_ignored |= entry.reason is SkipReason.IGNORED
+        return has_ignored
 
     def _is_secret_file(self, name: str) -> bool:
         if not os.path.isfile(name):
@@ -238,14 +251,20 @@ class FileLister:
         return None if text.strip() else SkipReason.EMPTY
 
     def format_skipped(self) -> list[str]:
-        """Return one line for each reason. It names every possible secret, because that is a guess."""
+        """Return one line for each reason, and one for the names that are read although Git ignores them.
+
+        Every possible secret is named, because that is a guess.
+        """
         names_by_reason = defaultdict[SkipReason, list[str]](list)
         for name, reason in self.skipped.items():
             names_by_reason[reason].append(name)
-        return [
+        lines = [
             f"skipped as {reason}: {', '.join(names) if reason is SkipReason.SECRET else format_names(names)}"
             for reason, names in names_by_reason.items()
         ]
+        if read := [name for name in self._ignored_but_read if name not in self.skipped]:
+            lines.append(f"read although Git ignores them all: {format_names(read)}")
+        return lines
 
     def list_skipped(self) -> list[JsonObject]:
         """Return a `SkippedFile` of the JSON output for each name."""
@@ -289,13 +308,10 @@ def _resolve_parent(name: str) -> Path:
     return Path(os.path.normpath(Path(os.path.realpath(path.parent), path.name)))
 
 
-def _lists_whole_folders(paths: set[Path]) -> bool:
-    """Return whether paths include everything beside them that `*` would match."""
-    try:
-        siblings = (path for folder in {path.parent for path in paths} for path in folder.iterdir())
-        return all(path in paths or path.name.startswith(".") for path in siblings)
-    except OSError:
-        return False
+def _is_in_ignored_folder(real_folder: Path) -> bool:
+    """Return whether a repository ignores a folder or one of its parents."""
+    folders = takewhile(lambda folder: not os.path.lexists(folder / ".git"), [real_folder, *real_folder.parents])
+    return any(_is_ignored(folder, _load_outer_rules(folder), is_folder=True) for folder in folders)
 
 
 def _is_wanted(entry: _Entry, wanted: Sequence[_IgnoreRule]) -> bool:

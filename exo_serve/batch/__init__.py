@@ -116,7 +116,8 @@ def batch(
     the rows that are missing, failed or changed. A finished file is in input order, with one result or one error per
     row. The job yields to interactive requests. For OpenAI requests, the options are defaults.
 
-    In a folder, exo skips what is hidden, ignored by Git, possibly secret, empty or binary, and says so.
+    In a folder, exo skips what is hidden, ignored by Git, possibly secret, empty or binary, and says so. Among
+    several names, it skips what is ignored or possibly secret. A file that is named alone is always sent.
 
     Exit with code 12 if the input has a malformed row, and with code 7 if the file is finished but some rows failed.
     """

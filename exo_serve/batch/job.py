@@ -235,7 +235,8 @@ class Job:
                 lines.insert(0, f"{n_errors} bad rows; nothing was run")
             raise BadDataError("\n".join(lines), SKIP_HINT, details=errors[0].details)
         if not self._index.n_rows:
-            raise BadDataError("the input has no rows", HELP_HINT)
+            advice = Hint.advice("to send a skipped file, name it alone")
+            raise BadDataError("the input has no rows", advice if self._lister.skipped else HELP_HINT)
         return list(columns)
 
     def _add_row(self, row: Row) -> RowRequest:

@@ -187,9 +187,8 @@ class RowReader:
             binary_suffixes = (".xlsx", ".xlsm")
         elif self.input_format in (None, "files") and not self.embeds:
             binary_suffixes = IMAGE_SUFFIXES
-        hint = Hint.advice("name their folder, which skips them; a file that you name alone is always sent")
         inputs = list[tuple[str, InputFormat | None]]()
-        for path in self.lister.check_names(paths, hint) if len(paths) > 1 else paths:
+        for path in self.lister.check_names(paths) if len(paths) > 1 else paths:
             suffix = Path(path).suffix.lower()
             if os.path.realpath(path) in own_files:
                 raise ConflictError(f"{path} is both input and output", Hint.advice("choose another --out"))

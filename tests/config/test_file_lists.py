@@ -143,8 +143,9 @@ def test_spaces_and_brackets_hide_no_secret():
         "credentials (1).json", "credentials(1).json", "secrets copy.yaml", "Chrome Passwords.csv", "API key.txt",
         "[old] secrets.txt", "my (token).txt", "token (2).json", "keys - Copy (2).txt", "prod.env copy 2",
         "server.key (old)", "Copy of kubeconfig", "secrets\N{NO-BREAK SPACE}2026.toml",
+        "id_rsa (1)", "id_ed25519_work copy",
     )  # fmt: skip
-    public = ["env (1).py", "my secrets.md", "secretary (1).txt", "token counts.txt"]
+    public = ["env (1).py", "id_rsa (1).pub", "my secrets.md", "secretary (1).txt", "token counts.txt"]
     write({f"a/{name}": "text" for name in (*private, *public)})
     assert list(FileLister().walk("a")) == [f"a/{name}" for name in public]
     with pytest.raises(BadDataError, match="possibly secret"):
@@ -186,8 +187,25 @@ def test_wildcard_sends_no_more_than_its_folder():
 
 
 @pytest.mark.usefixtures("_project")
+@pytest.mark.parametrize(("pattern", "ignored"), [("*/*.csv", "private/a.csv"), ("[ad]*", "dump.sql")])
+def test_ignored_file_among_others_is_skipped_and_reported(pattern, ignored):
+    write({"src/c.csv": "text"})
+    lister, names = FileLister(), sorted(glob(pattern))
+    assert read_names(lister, names) == [name for name in names if name != ignored]
+    assert lister.format_skipped() == [f"skipped as ignored by Git: {ignored}"]
+
+
+@pytest.mark.parametrize("rule", ["data/", "data/*", "data/**", "*.csv"])
+def test_names_are_read_with_a_note_if_git_ignores_them_all(rule):
+    write({"data/feb/a.csv": "text", "data/jan/a.csv": "text", ".gitignore": rule})
+    git(".", "init", "-q")
+    lister = FileLister()
+    assert read_names(lister, ["data/feb", "data/jan"]) == ["data/feb/a.csv", "data/jan/a.csv"]
+    assert lister.format_skipped() == ["read although Git ignores them all: data/feb, data/jan"]
+
+
+@pytest.mark.usefixtures("_project")
 def test_ignored_name_that_was_typed_is_read():
-    assert read_names(FileLister(), ["a.py", "dump.sql"]) == ["a.py", "dump.sql"]
     assert read_names(FileLister(), sorted(glob("private/*"))) == ["private/a.csv", "private/old/b.csv"]
     write({"logs/b": "text"})
     assert read_names(FileLister(), sorted(glob("logs/*"))) == ["logs/a", "logs/b"]

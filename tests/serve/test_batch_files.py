@@ -160,14 +160,15 @@ def test_each_file_of_a_folder_is_a_row_except_the_output(tmp_path):
         list(RowReader(print).read([str(tmp_path / "out")], tmp_path / "out"))
 
 
-def test_folder_is_read_as_for_a_chat_and_a_named_secret_stops_the_job(tmp_path):
+def test_folder_is_read_as_for_a_chat_and_a_secret_among_names_is_skipped(tmp_path):
     files = {"a.md": "a", "b.gif": "GIF89a", "c.pdf": "%PDF-", "empty.md": " ", "prod.env": "x", "node_modules/x": "x"}
     (tmp_path / "node_modules").mkdir()
     for name, text in files.items():
         (tmp_path / name).write_text(text)
     assert [row.prompt or row.problem for row in RowReader(print, embeds=True).read([str(tmp_path)])] == ["a"]
-    with pytest.raises(BadDataError, match=r"possibly secret.*prod\.env"):
-        list(RowReader(print).read(sorted(map(str, tmp_path.iterdir()))))
+    notes, names = [], [str(tmp_path / "a.md"), str(tmp_path / "prod.env")]
+    assert [row.prompt for row in RowReader(notes.append).read(names)] == ["a"]
+    assert notes == [f"skipped as possibly secret: {names[1]}"]
     assert [row.prompt for row in RowReader(print).read([str(tmp_path / "prod.env")])] == ["x"]
 
 

@@ -164,8 +164,8 @@ def chat(
     a typed message names is attached, if the model accepts images.
 
     --file also takes the file names that follow it, as in --file *.md; put -- before a prompt that may be a file's
-    name. In a folder, it skips what is hidden, ignored by Git, possibly secret or not text. Among several names, an
-    ignored folder is skipped too, and a possible secret is an error. A file that is named alone is always sent.
+    name. In a folder, it skips what is hidden, ignored by Git, possibly secret or not text. Among several names, what
+    Git ignores is skipped too, and a possible secret is an error. A file that is named alone is always sent.
 
     Conversations are saved, and exo history lists them. If neither stdin, stdout nor stderr is a terminal, that takes
     --history or --save-as. With --conversation NAME --save-as NAME, a conversation is continued, or started if it does

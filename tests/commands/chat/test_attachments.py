@@ -56,7 +56,7 @@ def project(cluster, tmp_path, monkeypatch):
         (["**/*.py"], ["src/main.py", "test/t.py"]),
         (["*/**/t.py"], ["test/t.py"]),
         (["*"], ["Makefile", "a.md", "b c.md", "src/main.py", "test/t.py"]),
-        (["src/main.py", "logs/a.log", ".notes"], ["src/main.py", "logs/a.log", ".notes"]),
+        (["src/main.py", "logs/a.log", ".notes"], ["src/main.py", ".notes"]),
         (["a.md", "src/empty.py", "node_modules"], ["a.md", "src/empty.py"]),
         (["logs"], ["logs/a.log", "logs/b.log"]),
         (["logs/*.log"], ["logs/a.log", "logs/b.log"]),
