@@ -116,12 +116,12 @@ class ResultBlock(RequestModel):
         parts = (part.model_dump() for part in self.content)
         return [str(part.get("tool_name")) for part in parts if part.get("type") == "tool_reference"]
 
-    def to_parts(self, fallback: Fallback, definitions: Mapping[str, str]) -> Parts:
+    def to_parts(self, definitions: Mapping[str, str]) -> Parts:
         """Return the result's content, followed by the JSON `definitions` of the tools that it loads.
 
         A failed result is prefixed with "Error:" unless it already says so, because chat templates have no error flag.
         """
-        parts = convert_content(self.content, fallback)
+        parts = convert_content(self.content, "placeholder")
         parts += [definitions[name] for name in self.loaded_tools if name in definitions]
         says_error = any(isinstance(part, str) and "error" in part[:64].lower() for part in parts)
         if self.is_error and not says_error:
@@ -160,15 +160,11 @@ class Message(RequestModel):
     def to_node_messages(self, fallback: Fallback, definitions: Mapping[str, str]) -> list[JsonObject]:
         """Return this message in the node's format: one message per tool result, then one for the other blocks.
 
-        `fallback` says how to handle content that the model cannot read. `definitions` go into tool search results.
+        `fallback` applies to the other blocks that the model cannot read. `definitions` go into tool search results.
         """
         if isinstance(self.content, str):
             return [build_message(self.role, self.content)]
-        # The result of a hosted tool is part of the assistant's message, but must not vanish without a note.
-        result_fallback: Fallback = "placeholder" if fallback == "skip" else fallback
-        result_messages = [
-            build_tool_result(block.tool_use_id, block.to_parts(result_fallback, definitions)) for block in self.results
-        ]
+        result_messages = [build_tool_result(block.tool_use_id, block.to_parts(definitions)) for block in self.results]
         calls = [build_tool_call(block.id, block.name, block.input) for block in self.calls]
         other_blocks = [block for block in self.content if isinstance(block, TextPart | OpaqueItem)]
         content = convert_content(other_blocks, fallback)

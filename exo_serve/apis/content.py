@@ -61,8 +61,9 @@ def choose_fallbacks(roles: Sequence[str]) -> list[Fallback]:
     """Choose how each message's unsupported parts are handled, given the roles of a conversation.
 
     The instructions and the current turn can fail the request. That turn starts after the last reply that precedes the
-    latest user message, and includes the tool results that follow. Clients resend the history, so rejecting an earlier
-    turn would block every later one. Its messages get a placeholder, and the assistant's messages drop the part.
+    latest user message. Clients resend the history, so rejecting an earlier turn would block every later one. Its
+    messages get a placeholder, and the assistant's messages drop the part. A tool result always gets a placeholder,
+    because the model asked for it and no user can take it back.
     """
     latest_user_index = max((index for index, role in enumerate(roles) if role == "user"), default=0)
     turn_start = max((index + 1 for index in range(latest_user_index) if roles[index] == "assistant"), default=0)
@@ -71,6 +72,8 @@ def choose_fallbacks(roles: Sequence[str]) -> list[Fallback]:
     for index, role in enumerate(roles):
         if role == "assistant":
             fallbacks.append("skip")
+        elif role in {"tool", "function"}:
+            fallbacks.append("placeholder")
         elif may_reject and (index >= turn_start or role in {"system", "developer"}):
             fallbacks.append("reject")
         else:

@@ -241,6 +241,9 @@ def _convert_item(item: InputItem, fallback: Fallback) -> JsonObject | None:
         case OpaqueItem(type="compaction"):
             reason = "the earlier conversation is in a compaction item that only its provider can decrypt"
             raise field_error("input", f"{reason}; resend the full history, or start a new conversation")
+        case OpaqueItem() if _find_author(item) == "tool":
+            call_id = str(item.model_dump().get("call_id") or "")
+            return build_tool_result(call_id, convert_content([item], fallback))
         case OpaqueItem() if fallback == "reject":
             raise UsageError(f"an input item of type {item.type!a:.64} is not supported", code="unsupported")
         case OpaqueItem():

@@ -149,7 +149,7 @@ def test_constraints_are_forwarded(api, fields, name, expected):
         ("completions", {"prompt_logprobs": 0}, "use echo with logprobs"),
         ("completions", {"add_special_tokens": False}, "^add_special_tokens: false"),
         ("responses", {"input": [{"type": "compaction", "encrypted_content": "x"}, *MESSAGES]}, "compaction item"),
-        ("responses", {"input": [*MESSAGES, {"type": "computer_call_output"}]}, "'computer_call_output' is not"),
+        ("responses", {"input": [*MESSAGES, {"type": "input_audio"}]}, "'input_audio' is not"),
         ("messages", {"system": IMAGES["messages"]["content"]}, "system image input is not supported"),
         ("generate", {"context": [1]}, "resend the full history"),
         ("generate", {"images": ["cat.png"]}, "^an image must be base64"),
@@ -206,11 +206,27 @@ def build_tool_step(api, content):
 @pytest.mark.parametrize("api", ["chat", "responses", "messages"])
 def test_tool_calls_do_not_end_a_turn(api):
     audio = [{"type": "input_audio"}]
-    readable, unreadable = build_tool_step(api, "a"), build_tool_step(api, audio)
-    for turn in ([{"role": "user", "content": audio}, *readable], [*MESSAGES, *unreadable, *readable]):
-        with pytest.raises(UsageError, match="audio input is not supported"):
-            convert_history(api, *turn)
-        assert "[audio omitted: " in json.dumps(convert_history(api, *turn, REPLY, *MESSAGES))
+    turn = [{"role": "user", "content": audio}, *build_tool_step(api, "a")]
+    with pytest.raises(UsageError, match="audio input is not supported"):
+        convert_history(api, *turn)
+    assert "[audio omitted: " in json.dumps(convert_history(api, *turn, REPLY, *MESSAGES))
+
+
+@pytest.mark.parametrize("api", ["chat", "responses", "messages"])
+def test_unreadable_tool_result_becomes_a_note(api):
+    step = build_tool_step(api, [{"type": "input_audio"}, *IMAGES[api]["content"]])
+    for later in ([], MESSAGES):
+        result = convert_history(api, *MESSAGES, *step, *later)[2]
+        assert result["content"] == "[audio omitted: not supported]"
+        assert [image["optional"] for image in result["images"]] == [True]
+
+
+def test_unreadable_result_becomes_a_note_beside_a_reminder_and_as_an_unknown_item():
+    call, result = build_tool_step("messages", [{"type": "input_audio"}])
+    result["content"].append({"type": "text", "text": "reminder"})
+    assert convert_history("messages", *MESSAGES, call, result)[2]["content"] == "[audio omitted: not supported]"
+    _, result = convert_history("responses", *MESSAGES, {"type": "computer_call_output", "call_id": "c"})
+    assert (result["role"], result["content"]) == ("tool", "[computer_call_output omitted: not supported]")
 
 
 @pytest.mark.parametrize("api", IMAGES)
@@ -219,7 +235,8 @@ def test_image_in_tool_result_is_forwarded(api):
         "messages": {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "c", **IMAGES[api]}]},
         "responses": {"type": "function_call_output", "call_id": "c", "output": IMAGES[api].get("content")},
     }.get(api, {"role": "tool", "tool_call_id": "c", **IMAGES[api]})
-    assert convert_history(api, result) == [{"role": "tool", "content": "", "images": [IMAGE], "call_id": "c"}]
+    images = [IMAGE | {"optional": True}]
+    assert convert_history(api, result) == [{"role": "tool", "content": "", "images": images, "call_id": "c"}]
 
 
 @pytest.mark.parametrize(
