@@ -12,6 +12,7 @@ from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.chat_template import THINKING_VARIABLES, to_template_messages, with_string_arguments
 from exo_cli.engine.inference.text.conversation import Feature, rewrite_conversation
 from exo_cli.engine.inference.text.json_schema import build_portable_parameters
+from exo_cli.engine.inference.text.reasoning_history import PRESERVING_VALUES
 from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT
 from exo_cli.engine.inference.text.tool_parser import to_openai_tools
 from exo_cli.engine.inference.text.tool_prompt import inline_tools
@@ -20,12 +21,14 @@ from exo_cli.engine.system.server_probe import OLLAMA_NO_TRUNCATION
 
 OVERFLOW = re.compile(r"context (?:length|size|window)|maximum model length|max_model_len", re.IGNORECASE)
 _TOOL_CONSTRAINTS = "the patterns and bounds of tool arguments"
-ROLE_ORDER = "role_order"
-"""Stands for a user's message directly after a tool result, among the options that a server has refused."""
+_PRESERVING_VARIABLES = "the template variables that preserve reasoning"
 _ASSUMED_FEATURES = frozenset({
-    Feature.SYSTEM_PROMPT, Feature.CALLS, Feature.PARALLEL_CALLS, Feature.USER_AFTER_RESULT, Feature.REPLY_AFTER_REPLY,
+    Feature.SYSTEM_PROMPT, Feature.CALLS, Feature.PARALLEL_CALLS, Feature.USER_AFTER_RESULT, Feature.EMPTY_REPLY,
+    Feature.REPLY_AFTER_REPLY,
 })  # fmt: skip
-"""What a server's template is taken to support, since exo cannot try it."""
+"""What a server's template is taken to support, since exo cannot try it. A refused one is dropped by its name."""
+UNREPORTED_REFUSALS = frozenset({"max_tokens", _PRESERVING_VARIABLES, *(each.name for each in _ASSUMED_FEATURES)})
+"""The results of `find_refused_option` that get no warning, because the client loses nothing that it asked for."""
 
 
 def build_request(
@@ -89,9 +92,23 @@ def find_refused_option(body: dict[str, Any], message: str) -> str | None:
         return "reasoning_effort"
     if "tools" in body and re.search(r"schema|grammar", message, re.IGNORECASE):
         return _TOOL_CONSTRAINTS
-    roles = [turn["role"] for turn in body.get("messages", ())]
-    if ("tool", "user") in pairwise(roles) and re.search(r"\broles?\b", message, re.IGNORECASE):  # as Mistral's do
-        return ROLE_ORDER
+    if feature := _find_refused_feature(body.get("messages", []), message):
+        return feature.name
+    has_preserving_variables = body.get("chat_template_kwargs", {}).keys() >= PRESERVING_VALUES.keys()
+    if has_preserving_variables and re.search(r"chat_template|kwargs", message, re.IGNORECASE):
+        return _PRESERVING_VARIABLES  # vLLM takes no variables with Mistral's tokenizers.
+    return None
+
+
+def _find_refused_feature(turns: list[dict[str, Any]], error: str) -> Feature | None:
+    """Return the feature of a conversation that an error blames. Mistral's models refuse both."""
+    replies = [turn for turn in turns if turn["role"] == "assistant"]
+    has_empty_reply = any(not reply["content"] and "tool_calls" not in reply for reply in replies)
+    if has_empty_reply and re.search(r"content|empty", error, re.IGNORECASE):
+        return Feature.EMPTY_REPLY
+    roles = [turn["role"] for turn in turns]
+    if ("tool", "user") in pairwise(roles) and re.search(r"\broles?\b", error, re.IGNORECASE):
+        return Feature.USER_AFTER_RESULT
     return None
 
 
@@ -104,6 +121,8 @@ def _build_options(server: RemoteServer, params: ChatParams, seed: int, dropped:
         requested["max_tokens"] = min(params.sampling.max_tokens, server.context_tokens)
     if server.kind == "vllm" and params.sampling.top_k == 0:  # SGLang rejects 0.
         requested["top_k"] = -1
+    if params.listed_tools and _PRESERVING_VARIABLES not in dropped:  # A template ignores those that it does not use.
+        requested["template_kwargs"] = PRESERVING_VALUES | (params.template_kwargs or {})
     names = OPTION_NAMES[server.kind]
     options: dict[str, Any] = {names[name]: value for name, value in requested.items() if name in names}
     if "enable_thinking" in options:
@@ -113,7 +132,7 @@ def _build_options(server: RemoteServer, params: ChatParams, seed: int, dropped:
 
 
 def _build_messages(server: RemoteServer, params: ChatParams, dropped: Collection[str]) -> list[dict[str, Any]]:
-    features = _ASSUMED_FEATURES - {Feature.USER_AFTER_RESULT} if ROLE_ORDER in dropped else _ASSUMED_FEATURES
+    features = {feature for feature in _ASSUMED_FEATURES if feature.name not in dropped}
     messages = to_template_messages(rewrite_conversation(params.messages, features.__contains__))
     for message in messages:
         reasoning = message.pop("reasoning", None)

@@ -11,7 +11,7 @@ from exo_cli.engine.core.chunks import CallIssue, FinishReason, Usage
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import EngineError, EngineOutput, GenerationResult, TextDelta
-from exo_cli.engine.inference.adopted.request import ROLE_ORDER
+from exo_cli.engine.inference.adopted.request import UNREPORTED_REFUSALS
 from exo_cli.engine.inference.text.output_parser import OutputParser, ParsedOutput, ReasoningMarkers
 from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT, TOOL_FORMATS
 from exo_cli.engine.inference.text.tool_parser import ToolCallParser, collect_input, is_retry
@@ -117,7 +117,7 @@ class ResponseParser:
         self._counts["reasoning_tokens"] += self._text_parser.reasoning_tokens
         warnings = []
         ignored = list_ignored_options(self._server, self._params)
-        ignored += [name for name in dropped if name not in {"max_tokens", ROLE_ORDER}]
+        ignored += [name for name in dropped if name not in UNREPORTED_REFUSALS]
         if ignored:
             warnings.append(f"a model adopted from {self._server.name} ignores {', '.join(ignored)}")
         wants_reasoning = self._params.reasoning_effort if self._params.think is None else self._params.think

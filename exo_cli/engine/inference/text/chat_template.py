@@ -131,9 +131,11 @@ class ChatTemplate:
             variables |= {name: think and (variables.get(name) or True) for name in THINKING_VARIABLES}
         render_turns = partial(_render_turns, render_function, variables)
 
-        def render_probe(turns: Sequence[ChatMessage], *, add_generation_prompt: bool = True) -> str:
+        def render_probe(
+            turns: Sequence[ChatMessage], *, add_generation_prompt: bool = True, has_tools: bool = True
+        ) -> str:
             probe_tools = variables["tools"] and variables["tools"][:1]  # An agent's tools take long to render.
-            overrides = {"tools": probe_tools, "add_generation_prompt": add_generation_prompt}
+            overrides = {"tools": probe_tools if has_tools else None, "add_generation_prompt": add_generation_prompt}
             return _render_turns(render_function, variables | overrides, turns)
 
         fitted = FittedConversation(list(messages))

@@ -23,7 +23,7 @@ PROBE_QUESTION = ChatMessage(role="user", content="exo0marker")
 PROBE_SYSTEM = ChatMessage(role="system", content="exo3marker")
 _INSTRUCTION_ROLES = ("system", "developer")
 _USER_BRIDGE = ChatMessage(role="user", content="...")
-_ASSISTANT_BRIDGE = ChatMessage(role="assistant", content="OK.")
+ASSISTANT_BRIDGE = ChatMessage(role="assistant", content="OK.")
 
 
 class Feature(Enum):
@@ -150,10 +150,10 @@ def _add_bridges(messages: Sequence[ChatMessage], supports: Supports) -> Iterato
     follows_result = False
     for index, message in enumerate(messages):
         if message.role == "user" and follows_result and not supports(Feature.USER_AFTER_RESULT):
-            yield _ASSISTANT_BRIDGE
+            yield ASSISTANT_BRIDGE
         is_empty_reply = message.role == "assistant" and not message.content and not message.calls
         if is_empty_reply and index + 1 < len(messages) and not supports(Feature.EMPTY_REPLY):
-            yield copy_with(message, {"content": _ASSISTANT_BRIDGE.content})
+            yield copy_with(message, {"content": "..."})  # "OK." would agree to what the user asked.
         else:
             yield message
         if message.role not in _INSTRUCTION_ROLES:

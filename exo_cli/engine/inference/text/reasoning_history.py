@@ -10,7 +10,7 @@ from exo_cli.engine.inference.text.chat_template import ChatTemplate
 from exo_cli.engine.inference.text.output_parser import ReasoningMarkers
 
 _QUESTION_SENTINEL, _REASONING_SENTINEL, _RESULT_SENTINEL = "exo0marker", "exo1marker", "exo2marker"
-_PRESERVING_VALUES = {
+PRESERVING_VALUES = {
     "preserve_thinking": True,
     "preserved_thinking": True,
     "keep_past_thinking": True,
@@ -29,7 +29,7 @@ def preserve_reasoning(params: ChatParams, template: ChatTemplate) -> ChatParams
     The request's own `template_kwargs` take precedence.
     """
     jinja_source = template.tool_source
-    variables = {name: value for name, value in _PRESERVING_VALUES.items() if name in jinja_source}
+    variables = {name: value for name, value in PRESERVING_VALUES.items() if name in jinja_source}
     if not params.listed_tools or not variables:
         return params
     return params.model_copy(update={"template_kwargs": variables | (params.template_kwargs or {})})
@@ -65,7 +65,7 @@ def inline_reasoning(
 def _find_kept_reasoning_start(params: ChatParams) -> int:
     """Return the index at which the current turn starts, or 0 if a template variable keeps all reasoning."""
     template_kwargs = params.template_kwargs or {}
-    if any(item in _PRESERVING_VALUES.items() for item in template_kwargs.items()):
+    if any(item in PRESERVING_VALUES.items() for item in template_kwargs.items()):
         return 0
     start = 0
     follows_result = False  # A user's message there continues the turn.

@@ -4,7 +4,7 @@ Two kinds of text are left out of the messages and inserted into the rendered pr
 messages would keep the prompt's prefix:
 
 - An *interjection*, a user's message directly after a tool result, if the template would start a new turn there and
-  drop the reasoning so far.
+  drop the reasoning so far or, as Mistral's, move the list of tools.
 - The text beside a call, if the template drops it or, as Gemma 4's, writes it after the result and ends the turn.
 """
 
@@ -20,7 +20,13 @@ from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.control_tokens import BREAK
-from exo_cli.engine.inference.text.conversation import PROBE_QUESTION, Feature, Supports, rewrite_conversation
+from exo_cli.engine.inference.text.conversation import (
+    ASSISTANT_BRIDGE,
+    PROBE_QUESTION,
+    Feature,
+    Supports,
+    rewrite_conversation,
+)
 from exo_cli.engine.inference.text.template_probes import (
     PROBE_NAME,
     PROBE_REASONING,
@@ -107,20 +113,34 @@ def _fit(messages: Sequence[ChatMessage], render: Renderer, supports: Supports, 
 
 
 def _extract_interjections(fitted: FittedConversation, render: Renderer) -> None:
-    """Replace each interjection with a place at the end of its result, if the template would drop reasoning for it."""
+    """Replace each interjection and its bridge with a place at the end of its result, if it would change the prefix."""
     keeps_reasoning = cache(partial(_keeps_reasoning, render, "u"))
+    moves_tools = cache(partial(_moves_tools, render))
     render_interjection = cache(partial(_render_interjection, render))  # Agents repeat their reminders.
     kept = fitted.messages[:1]
     for message in fitted.messages[1:]:
-        result = kept[-1]
-        if message.role != "user" or result.role != "tool" or keeps_reasoning():
+        has_bridge = kept[-1] is ASSISTANT_BRIDGE and moves_tools()
+        if has_bridge:
+            kept.pop()
+        elif message.role != "user" or kept[-1].role != "tool" or keeps_reasoning():
             kept.append(message)
             continue
+        result = kept[-1]
         words = result.content.rstrip()
         spaces = result.content.removeprefix(words)  # The template may trim them.
-        place = fitted.add_place(render_interjection(message.content, spaces))
-        kept[-1] = copy_with(result, {"content": words + place + spaces})
+        if has_bridge:  # The tools stay where they were. Mistral Nemo's template writes the call's ID after a result.
+            without_tools = partial(render, has_tools=False)
+            insertion = _render_interjection(without_tools, (ASSISTANT_BRIDGE, message), spaces, result.call_id or "")
+        else:
+            insertion = render_interjection((message,), spaces)
+        kept[-1] = copy_with(result, {"content": words + fitted.add_place(insertion) + spaces})
     fitted.messages = kept
+
+
+def _moves_tools(render: Renderer) -> bool:
+    """Whether the text before a result changes once a second question follows."""
+    first, second = (render([PROBE_QUESTION, *build_probe(shape)]) for shape in ("ct", "ctauct"))
+    return not second.startswith(first.partition(PROBE_TEXT)[0])
 
 
 def _keeps_reasoning(render: Renderer, letter: str) -> bool:
@@ -132,12 +152,15 @@ def _keeps_reasoning(render: Renderer, letter: str) -> bool:
     return with_message.count(PROBE_REASONING) >= without.count(PROBE_REASONING)
 
 
-def _render_interjection(render: Renderer, text: str, spaces: str) -> _Insertion:
-    """Return what the template writes differently after a result's last word if a user's message follows."""
-    _, call, result = build_probe("uct")
-    messages = [PROBE_QUESTION, call, copy_with(result, {"content": PROBE_TEXT + spaces})]
+def _render_interjection(
+    render: Renderer, interjection: tuple[ChatMessage, ...], spaces: str, call_id: str = "probe"
+) -> _Insertion:
+    """Return what the template writes differently after a result's last word if these messages follow."""
+    _, reply = build_probe("uc")
+    reply = copy_with(reply, {"calls": (copy_with(reply.calls[0], {"id": call_id}),)})
+    messages = [PROBE_QUESTION, reply, ChatMessage(role="tool", content=PROBE_TEXT + spaces, call_id=call_id)]
     without = render(messages).partition(PROBE_TEXT)[2]
-    with_text = render([*messages, ChatMessage(role="user", content=text)]).partition(PROBE_TEXT)[2]
+    with_text = render([*messages, *interjection]).partition(PROBE_TEXT)[2]
     shared_end = commonprefix([without[::-1], with_text[::-1]])[::-1]  # noqa: RUF071  # text, not paths
     return _Insertion(with_text.removesuffix(shared_end), after=without.removesuffix(shared_end))
 

@@ -23,7 +23,9 @@ _ROLES = {"s": "system", "u": "user", "t": "tool"}
 class Renderer(Protocol):
     """Renders messages with a request's options. Raises EngineError if the template rejects them."""
 
-    def __call__(self, turns: Sequence[ChatMessage], /, *, add_generation_prompt: bool = True) -> str: ...
+    def __call__(
+        self, turns: Sequence[ChatMessage], /, *, add_generation_prompt: bool = True, has_tools: bool = True
+    ) -> str: ...
 
 
 def build_probe(shape: str) -> list[ChatMessage]:

@@ -47,9 +47,18 @@ ALTERNATING = (
     "{% elif m.role == 'assistant' %}{{ m.content if not m.tool_calls }}" + CALLS + "</s>"
     "{% else %}[{{ m.role }}]{{ m.content }}[/{{ m.role }}]{% endif %}{% endfor %}"
 )
+# As in Mistral Nemo's, the tools also precede the last question, and a result ends with its call's ID.
+MOVES_TOOLS = (
+    ALTERNATING.removeprefix("{{ tools | tojson }}")
+    .replace(
+        "[INST]", "{{ tools | tojson if tools and 'user' not in messages[loop.index:] | map(attribute='role') }}[INST]"
+    )
+    .replace("[/{{ m.role }}]", "[/{{ m.role }}]{{ m.tool_call_id }}")
+)
 SOURCES = {
     "results inside": RESULTS_INSIDE,
     "strict": ALTERNATING,
+    "moves tools": MOVES_TOOLS,
     "chatml": test_prefix_stability.CHATML,
     "harmony": test_prefix_stability.HARMONY,
     **test_prefix_stability.VARIANTS,
@@ -63,8 +72,8 @@ SOURCES = {
     "agent traffic": agent_traffic.TEMPLATE,
     "tiny": tiny_models.CHAT_TEMPLATE,
 }
-UNSTABLE = {"agent traffic", "Mistral-Small-3.2-24B-Instruct-2506", "mistralai-Mistral-Nemo-Instruct-2407"}
-"""At a user's message, the first drops its reasoning, since it has no tool role, and the others move the tools."""
+UNSTABLE = {"agent traffic", "mistralai-Mistral-Nemo-Instruct-2407"}
+"""The first has no tool role, so it drops reasoning. The second's system prompt gets tags at the first call."""
 
 
 def create_formats(source):
@@ -176,6 +185,11 @@ def test_bridge_lets_a_user_follow_a_result():
     assert render(ALTERNATING, make_conversation("uctu")).endswith("Text2Z[/tool]OK.</s>[INST]Text3Z[/INST]")
 
 
+def test_user_after_a_result_does_not_move_the_tools():
+    earlier, later = (render(MOVES_TOOLS, make_conversation(shape)) for shape in ("uct", "uctu"))
+    assert later == earlier + "OK.</s>[INST]Text3Z[/INST]"
+
+
 def test_bridges_open_the_turns_of_a_greeting_and_of_a_second_answer():
     params = ChatParams(messages=make_conversation("aua"), template_kwargs={"add_generation_prompt": True})
     prompt = prepare_prompt("t", params, create_formats(ALTERNATING))[0].content
@@ -237,3 +251,29 @@ def test_adopted_server_gets_a_bridge_only_once_it_refuses_a_user_after_a_result
     turns = [(turn["role"], turn["content"]) for turn in body["messages"][2:]]
     assert turns == [("tool", "Text2Z"), ("assistant", "OK."), ("user", "Text3Z")]
     assert find_refused_option(body, "Conversation roles must alternate") is None
+
+
+def test_adopted_server_gets_an_empty_reply_until_it_refuses_one():
+    server = RemoteServer(url="http://127.0.0.1:1", model="m")
+    params = ChatParams(messages=(STOP, ChatMessage(role="assistant", content=""), STOP))
+    body = build_request(server, params, 0)[1]
+    assert [turn["content"] for turn in body["messages"]] == ["Stop", "", "Stop"]
+    assert find_refused_option(body, "the server is busy") is None
+    refused = find_refused_option(body, "Assistant message must have either content or tool_calls, but not none.")
+    body = build_request(server, params, 0, [refused])[1]
+    assert [turn["content"] for turn in body["messages"]] == ["Stop", "...", "Stop"]
+
+
+def test_adopted_server_is_asked_to_keep_an_agents_reasoning_until_it_refuses():
+    server = RemoteServer(url="http://127.0.0.1:1", kind="vllm", model="m")
+    params = ChatParams(messages=(STOP,), tools=(TOOL,))
+    body = build_request(server, params.model_copy(update={"template_kwargs": {"clear_thinking": True}}), 0)[1]
+    assert body["chat_template_kwargs"].items() >= {"preserve_thinking": True, "clear_thinking": True}.items()
+    refused = find_refused_option(body, "chat_template is not supported for Mistral tokenizers.")
+    other_server = RemoteServer(url="http://127.0.0.1:1", kind="openai", model="m")
+    for _, body in (
+        build_request(server, params, 0, [refused]),
+        build_request(server, ChatParams(messages=(STOP,)), 0),
+        build_request(other_server, params, 0),
+    ):
+        assert "chat_template_kwargs" not in body
