@@ -23,6 +23,7 @@ from tests.engine.inference.llamacpp.random_gguf import CACHE_KINDS, write_cache
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS
 from tests.engine.runner.child_harness import RunnerProcess, make_instance
 from tests.support.agent_traffic import (
+    CALL_TOKENS,
     FINAL_ANSWER,
     MAX_PREFILL_RATIO,
     TEMPLATE,
@@ -190,7 +191,7 @@ def test_rewritten_history_is_prefilled_while_idle(runner, account):
     before, after = wait_for_idle_prefill(runner)
     assert runner.reports[-2:] == [before, after], "it is no task, and changes no status"
     assert (after.prompt_tokens, after.cached_tokens) == (before.prompt_tokens, before.cached_tokens)
-    assert 650 < after.idle_prefilled_tokens - before.idle_prefilled_tokens < 900
+    assert 650 < after.idle_prefilled_tokens - before.idle_prefilled_tokens - 3 * CALL_TOKENS < 900
     assert count_prefilled(runner, rewind(last)) < 30
     assert count_prefilled(runner, follow_up) < 30
     assert count_prefilled(runner, rewind(follow_up)) < 30
@@ -205,7 +206,7 @@ def test_interrupted_idle_prefill_continues_where_it_stopped(start):
         wait_for_idle_prefill(runner)
         counts = sorted({report.idle_prefilled_tokens for report in runner.reports if isinstance(report, Memory)})
         assert len(counts) > 2
-        assert 600 < counts[-1] < 900
+        assert 600 < counts[-1] - 3 * CALL_TOKENS < 900
         assert count_prefilled(runner, follow_up) < 30 + MIN_IDLE_PREFILL_TOKENS
         assert score(runner, follow_up) == pytest.approx(score(runner, follow_up, benchmark=True), abs=0.02)
 
@@ -333,7 +334,7 @@ def test_idle_conversations_borrow_spare_memory_and_give_it_back(runner):
     conversations = [invent_conversation(name, invent_text(name, 1200), (1,), step_characters=60) for name in names]
     for requests in conversations:
         count_prefilled(runner, requests[0])
-    assert max(count_prefilled(runner, requests[1]) for requests in conversations) < 175
+    assert max(count_prefilled(runner, requests[1]) for requests in conversations) < 175 + CALL_TOKENS
     borrowed = set_spare_bytes(runner, SPARE_BYTES + 1)
     assert set_spare_bytes(runner, 0) < borrowed
     assert count_prefilled(runner, conversations[0][1]) > 600

@@ -36,6 +36,8 @@ from tests.support.tiny_vlms import write_vlm
 __all__ = ["start"]
 HOST, KEY = "127.0.0.1", Secret(bytes(32)).text
 NEW_TOKENS = 150
+HEADER_TOKENS = len("[assistant](")
+"""The checkpoint that moves lies before this header. The source may also have a state from inside it."""
 """More than a step adds to a conversation."""
 
 
@@ -105,7 +107,7 @@ def test_moved_conversation_has_the_logprobs_of_one_that_stayed(pair, is_handoff
     assert result.error_message is None
     assert transfer(source, target, step).tokens == 0, "a prefix moves only once"
     for request in (step, turn):
-        assert count_prefilled(target, request) <= count_prefilled(source, request) < 2 * NEW_TOKENS
+        assert count_prefilled(target, request) - HEADER_TOKENS <= count_prefilled(source, request) < 2 * NEW_TOKENS
         assert score(target, request) == pytest.approx(score(source, request), abs=1e-4)
 
 

@@ -46,7 +46,7 @@ def test_llamacpp_stays_within_its_reservation(home):
     place = ("place", "smollm2", "--engine", "llamacpp", "--new", "--context", 1024, "-o", "json")
     instance_id = home.exo(*place).ok().item["instance_id"]
     [process] = home.runner_processes()[-1:]
-    home.exo("chat", "-m", instance_id, "--max-tokens", 8, "--seed", 0, "--", "word " * 300).ok()
+    home.exo("chat", "-m", instance_id, "--max-tokens", 8, "--logit-bias", "97=100", "--", "word " * 300).ok()
     plan = home.exo(*place, "--dry-run")
     reserved_bytes = plan.ok().item["needed_bytes"] - HOST_MARGIN_BYTES
     assert process.memory_info().rss <= reserved_bytes

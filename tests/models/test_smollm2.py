@@ -157,7 +157,7 @@ def run(case, model_cache, get_cluster):
             assert (instance["engine"], set(instance["nodes"])) == (case.engine, {node.id for node in nodes})
             answer = exo(*chat, "--max-tokens", 10, "--top-logprobs", 5, QUESTION)
             # The reservation covers a full KV cache, so fill it.
-            usage = exo(*chat, "--max-tokens", 2, " word" * (CONTEXT_TOKENS - 24))["usage"]
+            usage = exo(*chat, "--max-tokens", 2, "--logit-bias", "97=100", " word" * (CONTEXT_TOKENS - 24))["usage"]
             assert usage["prompt_tokens"] > 0.95 * CONTEXT_TOKENS
         libraries = [node.runner_libraries() for node in nodes] if is_linux_cpu(backends) else []
     finally:

@@ -4,9 +4,12 @@ import random
 
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference.prefixes import common_prefix_length
 
 MAX_PREFILL_RATIO = 1.05
+CALL_TOKENS = 60
+"""What a step's call takes, at a token per byte."""
 TEMPLATE = (
     "{% set turn = namespace(start=0) %}"
     "{% for m in messages %}{% if m.role == 'user' and '<tool_response>' not in m.content %}"
@@ -23,16 +26,16 @@ def invent_text(seed, n_characters):
 
 
 def invent_conversation(name, system, steps_per_turn, *, step_characters=140):
-    """Return a conversation's requests. Each tool step adds reasoning, an answer and a result."""
+    """Return a conversation's requests. Each tool step adds reasoning, an answer, a call and a result."""
     messages, requests = [ChatMessage(role="system", content=system)], []
     for turn, n_steps in enumerate(steps_per_turn):
         messages.append(ChatMessage(role="user", content=f"{name} {invent_text(f'{name} {turn}', step_characters)}"))
         for step in range(n_steps + 1):
             requests.append(ChatParams(messages=tuple(messages)))
             text = invent_text(f"{name} {turn} {step}", step_characters)
-            messages.append(ChatMessage(role="assistant", content=text[:20], reasoning=text[20:40]))
-            if step < n_steps:
-                messages.append(ChatMessage(role="tool", content=text, call_id=f"c{step}"))
+            calls = (ToolCall(id=f"c{turn}-{step}", name="read"),) if step < n_steps else ()
+            messages.append(ChatMessage(role="assistant", content=text[:20], reasoning=text[20:40], calls=calls))
+            messages += [ChatMessage(role="tool", content=text, call_id=call.id) for call in calls]
     return requests
 
 

@@ -30,11 +30,13 @@ def test_an_option_is_named_in_few_files():
     files = [path for package in ("exo_cli", "exo_serve") for path in (ROOT / package).rglob("*.py")]
     # These choose a value that fits, instead of passing the option on.
     choosers = ("scheduler/placement_advice.py", "placement/reports.py", "protocol/rpc/*.py", "launch/*.py")
-    choosers += ("rpc/recommendations.py", "batch/replicas.py", "handlers/ensure.py")
+    choosers += ("rpc/recommendations.py", "batch/replicas.py", "handlers/ensure.py", "self_test/trials.py")
     # These tell by the value whether two caches, answers or replicas are interchangeable.
     comparers = ("scheduler/model_specs.py", "scheduler/transfers.py", "rpc/weights.py", "batch/requests.py")
     comparers += ("scheduler/spec_differences.py",)
-    others = [path for path in files if not any(map(path.match, choosers + comparers))]
+    # This tells by the value whether an old llama.cpp would overrun a remote GPU.
+    guards = ("proposers/rpc_builds.py",)
+    others = [path for path in files if not any(map(path.match, choosers + comparers + guards))]
     assert 0 < sum("kv_bits" in path.read_text("utf-8") for path in others) <= 10
 
 

@@ -68,6 +68,8 @@ class ProgramBackend(Backend):
         if self.settings.plan.defaults_to_mtp and "draft-mtp" not in options:  # Recovery then plans without the head.
             raise EngineError(f"{self._program} has no draft-mtp: update llama.cpp", "no_backend")
         self._adapt_to_build(options)
+        if disables_kv_rows(self._program, options, self.settings, self._remote_gpus):
+            environment["LLAMA_KV_ROWS_DISABLE"] = "1"
 
         arguments = [*server_arguments(self.settings, options), "--slot-save-path", str(self.folder.path)]
         check_arguments(self._program, arguments, options)
@@ -138,8 +140,6 @@ class ProgramBackend(Backend):
         environment = build_environment()
         if self.settings.first_device:
             environment["MTMD_BACKEND_DEVICE"] = self.settings.first_device
-        if disables_kv_rows(self._program, self.settings, self._remote_gpus):
-            environment["LLAMA_KV_ROWS_DISABLE"] = "1"
         config_home = Path(environment.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"))  # noqa: PTH111
         if (config_home / "llama.cpp" / "config.ini").exists():
             environment["XDG_CONFIG_HOME"] = str(self.folder.path)
@@ -175,7 +175,9 @@ class ProgramBackend(Backend):
         return False
 
 
-def disables_kv_rows(program: Path, settings: ServerSettings, remote_gpus: Sequence[str]) -> bool:
+def disables_kv_rows(
+    program: Path, options: frozenset[str], settings: ServerSettings, remote_gpus: Sequence[str]
+) -> bool:
     """Return whether attention must mask the whole KV cache, instead of reading each sequence's own rows.
 
     To read rows, Metal reserves a copy of a layer's whole cache for each slot. And with rows, a recent server shares
@@ -186,7 +188,7 @@ def disables_kv_rows(program: Path, settings: ServerSettings, remote_gpus: Seque
     if any(name.startswith("MTL") for name in (*settings.gpu_layers, *remote_gpus)):
         return True
     has_concurrent_completions = settings.plan.n_slots > 1 and settings.pooling is None
-    if has_concurrent_completions and may_share_prompts(program):
+    if has_concurrent_completions and may_share_prompts(options):
         return True
     return bool(remote_gpus) and may_send_unsupported_kv_rows(program)
 

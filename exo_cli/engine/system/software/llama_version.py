@@ -68,9 +68,9 @@ def may_overrun_scratch(program: Path) -> bool:
     return _overlap(bound_build_number(program), _BUILDS_WITH_STALE_SCRATCH_SIZES)
 
 
-def may_share_prompts(program: Path) -> bool:
-    """Return whether a build may let a request skip the start of its prompt, if a running request has the same."""
-    return _overlap(bound_build_number(program), _BUILDS_WITH_SHARED_PROMPTS)
+def may_share_prompts(options: frozenset[str]) -> bool:
+    """Return whether a build with these options may let a request reuse the prompt of another that is running."""
+    return _overlap(_date_by_options(options), _BUILDS_WITH_SHARED_PROMPTS)
 
 
 def _overlap(first: range, second: range) -> bool:

@@ -11,6 +11,7 @@ from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.llamacpp.program import disables_kv_rows
 from exo_cli.engine.inference.llamacpp.rpc.engine import list_remote_gpus, require_enough_scratch
 from exo_cli.engine.inference.llamacpp.settings import plan_settings
+from exo_cli.engine.system.software.llama_server import file_stamp, read_help_words
 from tests.support.builders import make_state
 from tests.support.fake_llama_rpc import write_dated_program
 from tests.support.machines import make_card_device, make_machine, plan_real_model
@@ -48,7 +49,8 @@ def test_kv_rows(tmp_path, build, gpu_names, n_slots, is_disabled):
     settings = plan_settings(instance, instance.shards[0], Path("m"))
     settings = replace(settings, plan=settings.plan.model_copy(update={"n_slots": n_slots}))
     program = write_dated_program(tmp_path, build, reported_number=1)
-    assert disables_kv_rows(program, settings, list_remote_gpus(instance)) == is_disabled
+    options = read_help_words(program, file_stamp(program))
+    assert disables_kv_rows(program, options, settings, list_remote_gpus(instance)) == is_disabled
 
 
 @pytest.mark.parametrize(("remote_gpu", "kv_bits"), [("MTL0", None), ("CUDA0", 8)])
