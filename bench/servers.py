@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -118,6 +119,9 @@ def _run_server(command: Sequence[object], port: int, gguf: Path, **env: str) ->
             assert process.poll() is None, f"the server exited: {' '.join(argv)}"
             try:
                 urllib.request.urlopen(f"{url}/health", timeout=60).close()
+            except urllib.error.HTTPError as error:  # It is still loading.
+                error.close()
+                return False
             except OSError:
                 return False
             return True

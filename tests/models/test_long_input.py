@@ -20,7 +20,7 @@ def test_long_input_gets_a_longer_context_a_notice_or_a_refusal(model_cache, get
 
     def place(*options):
         for instance_id in {runner["instance_id"] for runner in node.exo("runners")}:
-            node.exo("delete", instance_id)
+            node.run("delete", instance_id, checks=False)  # A resized instance's last runner may outlive it.
         return node.exo("place", source, "--engine", engine, "--context", 256, "--timeout", "30m", *options)["model"]
 
     with node.serve("--auto-place") as url, ollama.Client(url) as client:
