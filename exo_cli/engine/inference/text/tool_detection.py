@@ -6,9 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import cache, lru_cache, partial
 
-from exo_cli.engine.core.models.tool_syntax import (
-    TO_FUNCTIONS,
-)
+from exo_cli.engine.core.models.tool_syntax import TO_FUNCTIONS
 from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError

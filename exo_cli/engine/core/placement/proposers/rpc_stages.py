@@ -121,12 +121,14 @@ class StagePlanner:
     def speed_up_experts(self, plan: Plan, layout: Layout, settings: Settings) -> Plan:
         """Return the plan with an expert cache or a larger prefill batch, if it has experts in RAM that gain by it."""
         command = self._problem.command
-        fixed = self._enlarge_batch(plan, layout, settings)
+        gguf_layout = self._problem.card.gguf_layout
+        is_looped = gguf_layout is not None and gguf_layout.is_looped  # The CPU prefills a looped model's experts.
+        fixed = plan if is_looped else self._enlarge_batch(plan, layout, settings)
         plan_if_fits = partial(self._plan_if_fits, layout, plan.context_tokens)
         if command.wants_expert_cache:
             cached = plan_expert_cache(plan_if_fits, settings, plan.context_tokens)
             return cached or self._select_paged_cache(fixed, layout, settings)
-        if command.expert_cache is False or not self._runs_cache_in_graph(plan):
+        if command.expert_cache is False or is_looped or not self._runs_cache_in_graph(plan):
             return fixed
         if not leaves_spare_ram(plan_if_fits, settings):
             return fixed
@@ -143,8 +145,6 @@ class StagePlanner:
         shard, *other_shards = plan.shards
         if other_shards or len(shard.devices) != 1:
             return False
-        if (gguf_layout := self._problem.card.gguf_layout) and gguf_layout.is_looped:  # The CPU prefills its experts.
-            return False
         budget = self._to_machine_budget(shard.node_id, self._problem.ledger.budget(shard.node_id))
         [device] = (device for device, _ in budget.devices if device.device_id == shard.devices[0].device_id)
         return runs_cache_in_graph(budget, device)
@@ -158,8 +158,6 @@ class StagePlanner:
         if self._problem.command.batch_tokens:  # The user chose the batch size.
             return plan
         if not self._copies_experts_to_gpu(plan.shards[0]):
-            return plan
-        if (gguf_layout := self._problem.card.gguf_layout) and gguf_layout.is_looped:  # Its experts are not copied.
             return plan
         for batch_tokens in EXPERT_BATCH_TOKENS:  # The largest comes first.
             with_prompt_cache = Settings(n_contexts=1, n_slots=1, has_prompt_cache=True, gpu_batch_tokens=batch_tokens)
