@@ -86,7 +86,7 @@ def test_export_has_every_placement_and_its_options(tmp_path, name):
         del tables["homed"]["nodes"]
     assert exported.keys() == tables.keys()
     defaults = {"replicas": 1, "min-nodes": 1, "strategy": "pipeline", "reschedule": True}
-    if name == "0.1-0.8-0.9":  # 0.9.0 has overwritten this option, and it cannot be told from the owner's choice.
+    if name == "0.1-0.8-0.9":  # 0.9.0 overwrote this option with a value that looks like an explicit setting.
         defaults |= {"reschedule": False}
     for model, table in tables.items():
         assert (defaults | table).items() <= (defaults | exported[model]).items(), model

@@ -43,7 +43,7 @@ def _split_instance(instance: JsonObject) -> JsonObject:
     stripped = instance | {"placement": _strip(placement)}
     spec = ModelSpec.of(Instance.model_validate(stripped))
     spec = spec.amend(**dict(Constraints.model_validate(_extract_constraints(placement))))
-    if "reschedule" not in placement:  # Format 1 ended an instance with any of its nodes, though nobody stated that.
+    if "reschedule" not in placement:  # Format 1 had no such option, and never rescheduled an instance.
         spec = copy_with(spec, {"reschedule": False})
     if placement.get("is_auto"):
         spec = spec.amend(strategy=AUTO_STRATEGY)
@@ -158,7 +158,10 @@ def _keep_old_version(state: State, declaration: Declaration) -> Declaration:
 
 
 def _complete_group(group: Group) -> Group:
-    """Make a group that runs for good the owner's. If nobody declared it, it reschedules unless it says otherwise."""
+    """Return a request's group with rescheduling on, unless it was explicitly turned off.
+
+    If the group has no keep-alive, its source becomes the owner.
+    """
     if group.source is Source.OWNER:
         return group
     spec = group.spec
