@@ -1,4 +1,6 @@
-"""Prefix cache misses: whether a request prefilled what its conversation had prefilled before, and why.
+"""Prefix cache misses: whether a request prefilled what its conversation had computed before, and why.
+
+This is the only measurement. It is logged with the task, where `exo tasks`, replay and a launch's receipt read it.
 
 The node that accepts a request knows what the client changed since the conversation's previous request, and where that
 one ran. The runner knows how much of the rendered prompt stayed the same, and how much of it was cached.
@@ -25,10 +27,10 @@ _NOT_APPLICABLE = 0
 
 
 class CacheMiss(SparseModel):
-    """The prompt tokens that a request prefilled although an earlier one of its conversation had done so.
+    """The prompt tokens that a request prefilled although its conversation had prefilled or generated them.
 
     Attributes:
-        previous_task_id: That earlier request.
+        previous_task_id: The previous request of the conversation.
         message: With `message_changed`, the first message that differs, counted from 1.
         changed_at_token: If the prompt changed, about how many tokens stayed the same.
     """
@@ -45,7 +47,9 @@ class PreviousTurn(FrozenModel):
 
     Attributes:
         message: The first message that differs, counted from 1, or 0.
-        new_chars: The text in the messages that were added, which no cache could have had.
+        new_chars: The text in the messages that were added to its prompt, including its reply.
+        reply_tokens: The tokens that it generated.
+        reply_chars: The text and tool arguments of its reply, if the client has sent that back.
         is_branch: The client replaced the conversation's end, so only the part before it could be reused.
         needs_checkpoints: The model has recurrent or sliding-window layers, so its cache cannot rewind to any token.
     """
@@ -57,6 +61,8 @@ class PreviousTurn(FrozenModel):
     runner_change: RunnerChange | None = None
     message: int = Field(default=0, ge=0)
     new_chars: int = Field(default=0, ge=0)
+    reply_tokens: int = Field(default=0, ge=0)
+    reply_chars: int = Field(default=0, ge=0)
     is_branch: bool = False
     needs_checkpoints: bool = False
 
@@ -80,6 +86,14 @@ def _estimate_history_tokens(
     return max(shared_prefix_tokens, min(upper_bound, estimate))
 
 
+def _estimate_reply_tokens(previous: PreviousTurn, prompt_tokens: int, prompt_chars: int) -> int:
+    """Estimate how many tokens of the current prompt repeat the previous reply, without its reasoning."""
+    if previous.is_branch:
+        return 0
+    estimate = round(prompt_tokens * previous.reply_chars / max(1, prompt_chars))
+    return min(estimate, previous.reply_tokens)
+
+
 def _is_prompt_change_the_cause(previous: PreviousTurn, *, lost_to_change: int, lost_by_runner: int) -> bool:
     """Return whether to attribute a miss to a change in the prompt, rather than to the runner's loss of its cache."""
     if lost_to_change >= lost_by_runner:
@@ -97,20 +111,26 @@ def classify_miss(
 ) -> CacheMiss | None:
     """Return how many tokens a request prefilled again and why, or None if they are too few to count as a miss.
 
-    Ideally, all of the prompt's history is cached. A history token is lost either because the prompt changed before
-    that token, or because the runner no longer had it cached. Only the main cause is reported.
+    Ideally, the prompt's history and the previous reply are cached. A token is lost either because the prompt changed
+    before that token, or because the runner no longer had it cached. Only the main cause is reported.
     """
     shared_prefix_tokens = round(previous.prompt_tokens * previous.checksums.measure_shared_prefix(checksums))
     min_lost_tokens = max(MIN_LOST_TOKENS, MIN_LOST_FRACTION * max(prompt_tokens, previous.prompt_tokens))
     history_tokens = _estimate_history_tokens(
         previous, prompt_tokens, checksums.n_chars, shared_prefix_tokens, min_lost_tokens
     )
-    lost_tokens = history_tokens - cached_tokens
+    reply_tokens = _estimate_reply_tokens(previous, prompt_tokens, checksums.n_chars)
+    lost_tokens = min(prompt_tokens, history_tokens + reply_tokens) - cached_tokens
     if lost_tokens < min_lost_tokens:  # Even an ordinary follow-up loses a few tokens.
         return None
 
     lost_to_change = history_tokens - shared_prefix_tokens
     lost_by_runner = shared_prefix_tokens - cached_tokens
+    # The checksums end before the reply. A runner that still had the prompt has lost the reply only if it was changed.
+    if previous.runner_change is not None:
+        lost_by_runner += reply_tokens
+    elif lost_by_runner < min_lost_tokens:
+        lost_to_change += reply_tokens
     cause: MissCause
     if _is_prompt_change_the_cause(previous, lost_to_change=lost_to_change, lost_by_runner=lost_by_runner):
         cause = previous.client_change or "history_rewritten"

@@ -137,6 +137,7 @@ class _FinishedTurn:
     reply: bytes | None
     destination: Destination
     prompt_tokens: int
+    reply_tokens: int
     checksums: PromptChecksums
 
 
@@ -147,6 +148,7 @@ class _Match(NamedTuple):
         n_common: The length of their common prefix, in messages.
         recurring_chars: The size of the earlier request's messages and reply that recur after the common prefix.
         first_new_index: The index of the first message that was added since. The earlier reply counts as added.
+        reply_chars: The size of the earlier reply, if it recurs after the common prefix.
         is_branch: Whether the client replaced the end of the conversation, instead of extending or editing it.
     """
 
@@ -154,6 +156,7 @@ class _Match(NamedTuple):
     recurring_chars: int
     has_same_tools: bool
     first_new_index: int
+    reply_chars: int
     is_branch: bool
 
     @property
@@ -215,6 +218,7 @@ class ConversationHistory:
             _digest_reply(text, calls),
             turn.destination,
             finish.usage.prompt_tokens,
+            finish.usage.tokens,
             finish.prompt_checksums,
         )
         while len(self._turns) > MAX_CONVERSATIONS:
@@ -234,6 +238,8 @@ def _describe_previous_turn(best: _Candidate, conversation: Conversation, destin
         runner_change=_find_runner_change(turn.destination, destination),
         message=match.n_common + 1 if is_edited else 0,  # The first edited message, counted from 1.
         new_chars=sum(conversation.sizes[match.first_new_index :]),
+        reply_tokens=turn.reply_tokens,
+        reply_chars=match.reply_chars,
         is_branch=match.is_branch,
         needs_checkpoints=destination.needs_checkpoints,
     )
@@ -260,7 +266,9 @@ def _match_turn(
     recurring_indexes = _find_recurring(old_tail, request.messages, start=n_common)
     first_new_index = max(recurring_indexes) + 1 if recurring_indexes else n_common
     turn_reply_index = reply_index_by_digest.get(turn.reply) if turn.reply else None
+    reply_chars = 0
     if turn_reply_index is not None and turn_reply_index >= n_common:
+        reply_chars = request.sizes[turn_reply_index]
         recurring_indexes.add(turn_reply_index)
         first_new_index = max(first_new_index, turn_reply_index)
 
@@ -273,6 +281,7 @@ def _match_turn(
         recurring_chars=sum(request.sizes[index] for index in recurring_indexes),
         has_same_tools=turn.conversation.tools == request.tools,
         first_new_index=first_new_index,
+        reply_chars=reply_chars,
         is_branch=is_branch,
     )
 

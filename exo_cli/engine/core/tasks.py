@@ -66,7 +66,8 @@ class RequestTiming(SparseModel):
         prefill_seconds: Until the first token, or the end of a task that generates none.
         decode_seconds: From the first token to the last.
         cached_tokens: The part of `prompt_tokens` that came from the prefix cache.
-        cache_miss: Why more of it did not, although its conversation had been prefilled before.
+        cache_miss: Why more of it did not, although its conversation had computed those tokens before.
+        measures_misses: Whether its engine reports what a miss is measured from. An adopted server does not.
         speed: How it compared with the prediction, if it ran alone and for long enough.
         loop: The section in which a repetition loop was ended.
     """
@@ -78,6 +79,7 @@ class RequestTiming(SparseModel):
     prompt_tokens: int = 0
     cached_tokens: int = 0
     cache_miss: CacheMiss | None = None
+    measures_misses: bool = False
     speed: SpeedSample | None = None
     loop: LoopSection | None = None
 

@@ -35,6 +35,7 @@ def measure_request(stream: Stream, done: Done, now: float) -> RequestTiming:
         prompt_tokens=prompt_counts.prompt_tokens,
         cached_tokens=prompt_counts.cached_tokens,
         cache_miss=_find_cache_miss(stream, done),
+        measures_misses=done.prompt_checksums is not None,
         loop=usage.loop,
     )
 

@@ -33,8 +33,8 @@ class Cluster:
         self.state = make_state(instances=instances, runners={each.runner_ids[0]: "Ready" for each in instances})
         self.history, self.cached_prompts = ConversationHistory(), {"i": [], "j": [], "k": [], "other": []}
 
-    def send(self, messages, instance_id="i", *, reply=None, finish_reason="stop", **options):
-        """Return the conversation with its answer, and keep the request's miss in `miss`."""
+    def send(self, messages, instance_id="i", *, reply=None, finish_reason="stop", generated="", **options):
+        """Return the conversation with its answer, and keep its miss in `miss`. The cache also keeps `generated`."""
         request = ChatParams(messages=messages, **options)
         text = f"{request.tools}{request.think}"
         for index, message in enumerate(messages):
@@ -42,8 +42,12 @@ class Cluster:
             text += message.content
         prompts = self.cached_prompts[instance_id]
         cached_chars = max((len(commonprefix([text, prompt])) for prompt in prompts), default=0)  # noqa: RUF071
-        prompts.append(text)
-        usage = Usage(prompt_tokens=len(text) // CHARS_PER_TOKEN, cached_tokens=cached_chars // CHARS_PER_TOKEN)
+        prompts.append(text + generated)
+        usage = Usage(
+            prompt_tokens=len(text) // CHARS_PER_TOKEN,
+            cached_tokens=cached_chars // CHARS_PER_TOKEN,
+            tokens=len(generated) // CHARS_PER_TOKEN,
+        )
         checksums, reply = checksum_prompt(text), reply or say("assistant", 20)
         turn = self.history.start_turn(request, self.state, self.state.instances[instance_id])
         self.miss = turn.previous and classify_miss(turn.previous, checksums, usage.prompt_tokens, usage.cached_tokens)
@@ -163,6 +167,34 @@ def test_text_that_was_only_dropped_is_not_lost(cluster, chat):
     chat = cluster.send([*cluster.follow(chat, reply=say("assistant", 20, reasoning="hm" * 2000)), say("user", 5)])
     cluster.send([*chat, say("user", 2000)])
     assert cluster.miss is None
+
+
+def test_long_reply_that_stays_cached_is_no_miss(cluster, chat):
+    reply = say("assistant", 3000)
+    cluster.follow(cluster.follow(chat, reply=reply, generated=f"<assistant>{reply.content}"))
+    assert cluster.miss is None
+
+
+def test_reply_that_is_rendered_without_its_reasoning_is_lost_but_the_reasoning_is_not(cluster, chat):
+    reply = say("assistant", 300)
+    cluster.follow(cluster.follow(chat, reply=reply, generated=f"<assistant>{'hm' * 2000}{reply.content}"))
+    assert (cluster.cause, cluster.miss.lost_tokens) == ("history_rewritten", pytest.approx(300, abs=5))
+
+
+def test_evicted_reply_adds_to_the_loss_but_does_not_change_its_cause(cluster):
+    reply = say("assistant", 3000)
+    chat = cluster.follow([], reply=reply, generated=f"<assistant>{reply.content}")
+    cluster.cached_prompts["i"].clear()
+    cluster.follow(chat)
+    assert (cluster.cause, cluster.miss.lost_tokens) == ("evicted", pytest.approx(3200, abs=10))
+
+
+def test_reply_that_another_replica_lacks_is_not_blamed_on_the_template(cluster, chat):
+    reply = say("assistant", 300)
+    chat = cluster.follow(chat, reply=reply, generated=f"<assistant>{reply.content}")
+    cluster.cached_prompts["j"] = [cluster.cached_prompts["i"][-1].removesuffix(reply.content)]
+    cluster.follow(chat, "j")
+    assert (cluster.cause, cluster.miss.lost_tokens) == ("other_replica", pytest.approx(300, abs=5))
 
 
 def test_eviction_of_a_tail_or_before_a_branch(cluster, chat):

@@ -54,6 +54,8 @@ def finished_task_item(
         item["transfer_seconds"] = round(task.transfer.total_seconds, 3)
     if timing is not None:
         _add_derived_timings(item, timing, decode_steps=count_decode_steps(task, end))
+        if timing.measures_misses:
+            item["measures_misses"] = True
         if timing.loop:
             item["loop"] = timing.loop
     return item

@@ -819,7 +819,7 @@ class Task(TypedDict):
 
 
 class CacheMiss(TypedDict):
-    """Why a request prefilled `lost_tokens` that the previous request of its conversation had prefilled.
+    """Why a request prefilled `lost_tokens` that the previous request of its conversation had prefilled or generated.
 
     `cause` is tools_changed, message_changed, options_changed, history_rewritten, evicted, no_checkpoint, reloaded or
     other_replica. `message` is the first one that changed, counted from 1. `lost_seconds`, the share of the prefill
@@ -840,7 +840,7 @@ class FinishedTask(TypedDict):
     `load_seconds` is the wait for a ready instance. The phases are null if the request ended with its instance or node.
     A task that `resumes` an interrupted one starts with a pause. `transfer_seconds` is a further phase, in which
     another replica supplied its prefix, and may have prefilled it first. `loop` is `reasoning` or `answer`, if that
-    was ended for repeating itself.
+    was ended for repeating itself. Only a task whose engine `measures_misses` can have a `cache_miss`.
     """
 
     task_id: str
@@ -866,6 +866,7 @@ class FinishedTask(TypedDict):
     pause_seconds: NotRequired[float]
     transfer_seconds: NotRequired[float]
     cache_miss: NotRequired[CacheMiss]
+    measures_misses: NotRequired[bool]
     loop: NotRequired[str]
 
 
