@@ -111,6 +111,7 @@ def delete(
                 deletion.wait(host, client, deadline)
             if deletion.deleted and not host.prints_items:
                 _print_deleted(host, deletion)
+        _warn_of_kept_declarations(host, client, deletions)
         revision = None
         if host.format is Format.JSON:
             with suppress(ExoError):  # The outcomes are printed even if the node is gone.
@@ -119,6 +120,16 @@ def delete(
         host.show_list(views.INSTANCE, {"revision": revision, "items": [deletion.to_item() for deletion in deletions]})
     if failures := [deletion.error for deletion in deletions if deletion.error is not None]:
         host.fail_all(failures)
+
+
+def _warn_of_kept_declarations(host: Host, client: Client, deletions: list[Deletion]) -> None:
+    """Name the models that a separate node has only unloaded, because their declarations belong to the cluster."""
+    if "on_demand" not in client.hello or not client.hello["on_demand"]["is_separate"]:
+        return
+    models = {deletion.item.get("model") for deletion in deletions if deletion.error is None}
+    for item in client.call(rpc.instances()).get("unloaded", []):
+        if item["model"] in models:
+            host.console.warning(f"{item['model']} stays declared, because this machine's cluster node is not running")
 
 
 def _print_deleted(host: Host, target: Deletion) -> None:

@@ -54,7 +54,7 @@ def _replay_state(host: Host, at: int | str) -> object:
 
     if host.endpoint.socket_path != str(host.paths.control_socket):
         raise UsageError("--at reads the local event log and cannot target another node", "exo state --at INDEX")
-    log = host.paths.find_latest_log()
+    log = host.paths.find_replay_log()
     if is_missing(log):
         raise NotFoundError(f"no event log on this machine yet ({log})", "exo node start --detach")
     result = replay(str(log), at=at, cache=host.paths.sidecars, warn=host.console.warning)

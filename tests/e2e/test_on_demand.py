@@ -238,12 +238,54 @@ def test_member_of_a_cluster_gets_a_separate_log_and_opens_no_port(warm_home):
     assert {each.laddr.ip for each in psutil.Process(pid).net_connections("inet")} == {"127.0.0.1"}
     assert "server" not in home.exo("status", "-o", "json").ok().item
     home.exo("place", "org/other").failed(5, "hint: exo node start")
-    home.exo("delete", "org/mine").failed(5, "hint: exo node start")
     home.exo("node", "stop").ok()
     home.exo("runners", "logs", instance["instance_id"])  # This starts a node, which must keep the log.
-    replayed = home.exo("replay", "--events").ok()
-    assert (str(home.paths.separate_log) in replayed.err, instance["instance_id"] in replayed.out) == (True, True)
+    [other_log] = re.findall(r"hint: exo replay (\S+)", home.exo("replay", "--events").ok().err)
+    assert other_log == str(home.paths.separate_log)
+    assert instance["instance_id"] in home.exo("replay", other_log, "--events").ok().out
     assert {path: path.read_bytes() for path in stored} == stored
+
+
+@pytest.fixture
+def stopped_member(warm_home, script):
+    """A cluster's only member, whose log has the declared `org/mine`, and an incident of `org/broken`."""
+    home = warm_home
+    home.exo("cluster", "init", "--listen", home.address, EXO_NODE_START_BEACON="false").ok()
+    home.exo("place", "org/mine", "--context", 1234).ok()
+    home.exo("place", "org/broken", "--engine", f"scripted:{script('on load raise tensor 7 is missing')}").failed(7)
+    home.exo("node", "stop").ok()
+    return home
+
+
+def test_replay_reads_a_members_cluster_log_first_and_then_the_separate_one(stopped_member):
+    home = stopped_member
+    questions = [("replay",), ("replay", "--why", "org/broken"), ("replay", "--why", "mine"), ("state", "--at", -1)]
+    answers = [home.exo(*question).ok().out for question in questions]
+    assert "tensor 7" in answers[0]
+
+    task_id = chat_briefly(home, "-m", "org/other", "-o", "json")[0].item["task_id"]
+    home.exo("node", "stop").ok()
+    assert [home.exo(*question).ok().out for question in questions] == answers
+    for option, subject in [("--why", task_id), ("--why", "org/other"), ("--explain", task_id)]:
+        result = home.exo("replay", option, subject).ok()
+        assert subject in result.out
+        assert str(home.paths.separate_log) in result.err
+    home.exo("replay", "--why", "org/unknown").failed(3, f"hint: exo replay {home.paths.log}")
+
+
+@pytest.mark.parametrize("command", ["stop", "delete"])
+def test_separate_node_unloads_what_a_chat_has_loaded_and_keeps_its_declaration(stopped_member, command):
+    home = stopped_member
+    chat_briefly(home, "-m", "org/other")
+    assert "stays declared" not in home.exo(command, "org/other").ok().err
+    chat_briefly(home, "-m", "org/mine")
+    unloaded = home.exo(command, "org/mine").ok()
+    assert not list_loaded(home)
+    if command == "delete":
+        assert "org/mine stays declared" in unloaded.err
+    home.exo("delete", "org/mine").failed(5, "hint: exo node start")  # Only its declaration is left.
+    chat_briefly(home, "-m", "org/mine")
+    assert [item["context_tokens"] for item in home.exo("ps", "-o", "json").ok().items] == [1234]
 
 
 def test_machines_that_have_chatted_form_a_cluster_with_the_inviters_models(new_home, script):

@@ -4,15 +4,16 @@ import errno
 import inspect
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import typer
 
-from exo_cli.api import Host, normalize_model_name
+from exo_cli.api import Hint, Host, NotFoundError, normalize_model_name, quote
 from exo_cli.commands.replay.options import ReplayArgs, ReplayOptions, select_mode
 from exo_cli.config.settings import implicit_options, is_option_set
 from exo_cli.ui.console import Console
@@ -59,6 +60,31 @@ def show_progress(console: Console) -> Iterator[None]:
         console.end_progress()
 
 
+def _mention_newer_log(host: Host) -> None:
+    """Say how to read the separate log, if that is newer than the cluster's."""
+    latest_log = host.paths.find_latest_log()
+    if latest_log != host.paths.find_replay_log():
+        host.console.info("reading the cluster's log, which lacks what ran here after its node stopped")
+        host.console.hint(Hint(f"exo replay {quote(latest_log)}", "reads that"))
+
+
+def _run_on_either_log(run_mode: Callable[[ReplayArgs], int], args: ReplayArgs) -> int:
+    """Run a mode. If the cluster's log lacks the subject of --why or --explain, look it up in the separate log."""
+    separate_log = args.host.paths.separate_log
+    try:
+        return run_mode(args)
+    except NotFoundError as error:
+        is_lookup = bool(args.why or args.explain) and not args.prints_events
+        if args.logs or not is_lookup or not separate_log.exists():
+            raise
+        try:
+            code = run_mode(replace(args, logs=[str(separate_log)]))
+        except NotFoundError:
+            raise error from None
+    args.host.console.info(f"the cluster's log has no match, so this is from {separate_log}")
+    return code
+
+
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
 
@@ -75,8 +101,8 @@ def replay(ctx: typer.Context, **values: Any) -> None:
     host = Host.of(ctx)
     values = {name: value for name, value in values.items() if is_option_set(ctx, name)}  # The others keep defaults.
     is_local_log = not values.get("logs")  # Without a LOG argument, the command reads the local node's log.
-    if is_local_log and host.paths.separate_log.exists():
-        host.console.info(f"reading the log that was written last: {host.paths.find_latest_log()}")
+    if is_local_log:
+        _mention_newer_log(host)
     for option in ("why", "explain", "node"):
         if values.get(option):
             # A preset is this machine's alias for a model, so it applies neither to another log nor to a node's name.
@@ -88,7 +114,7 @@ def replay(ctx: typer.Context, **values: Any) -> None:
     try:
         with show_progress(host.console):
             run_mode = getattr(import_module(f"{__name__}.{module}"), function)
-            code = run_mode(args)
+            code = _run_on_either_log(run_mode, args)
     except OSError as error:
         if error.filename is None or error.errno in {errno.ENOSPC, errno.EDQUOT}:
             raise  # Writing to stdout failed or the disk is full, so the log is not at fault.

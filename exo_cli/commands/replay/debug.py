@@ -32,7 +32,7 @@ def run_reducer_diff(args: ReplayArgs) -> int:
 def run_rerun(args: ReplayArgs) -> int:
     """Rerun a node recording and print the first difference in its effects, if any."""
     console = args.host.console
-    if args.path == str(args.host.paths.find_latest_log()):
+    if args.path == str(args.host.paths.find_replay_log()):
         raise UsageError("--rerun requires a recording from exo node start --record", "exo replay FILE --rerun")
     result = rerun_recording(args.path)
     item = result["item"]

@@ -145,7 +145,7 @@ class ReplayArgs(ReplayOptions):
     @property
     def paths(self) -> list[str]:
         """The logs to read."""
-        return self.logs or [str(self.host.paths.find_latest_log())]
+        return self.logs or [str(self.host.paths.find_replay_log())]
 
     @property
     def path(self) -> str:

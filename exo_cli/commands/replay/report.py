@@ -116,7 +116,7 @@ def replay_log(args: ReplayArgs, query: ReplayQuery) -> Result[Replay]:
 def fill_in_log_path(args: ReplayArgs, incidents: list[Incident], path: str) -> None:
     """Complete each incident's `next` command with the log's path and the options needed to read it."""
     words = ["exo", "replay"]
-    if path != str(args.host.paths.find_latest_log()):
+    if path != str(args.host.paths.find_replay_log()):
         words.append(path)
     if args.skip_bad:
         words.append("--skip-bad")

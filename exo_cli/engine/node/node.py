@@ -21,11 +21,12 @@ from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.health import Condition, ConditionKind
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement.eligibility import is_idle
 from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.commands import Submission
+from exo_cli.engine.core.protocol.commands import Command, DeleteInstance, Submission
 from exo_cli.engine.core.protocol.event_cursor import EventCursor
 from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, InvalidMessageError, Message
 from exo_cli.engine.core.protocol.secret import Secret
@@ -513,8 +514,14 @@ class Node:
 
     async def submit(self, submission: Submission) -> CommandResult:
         if self.options.is_separate and is_lasting(self.state, submission.command):
-            raise separate_node_error()
+            submission = copy_with(submission, {"command": self._convert_to_unload(submission.command)})
         return await self.event_loop.submit(submission)
+
+    def _convert_to_unload(self, command: Command) -> Command:
+        """Return the part of a lasting command that a separate node may carry out. Raises UnavailableError if none."""
+        if isinstance(command, DeleteInstance) and command.instance_id in self.state.instances and not command.drain:
+            return copy_with(command, {"unload": True})
+        raise separate_node_error()
 
     async def copy_prefix(
         self, source: Instance, target: Instance, request: ChatParams, timeout_seconds: float

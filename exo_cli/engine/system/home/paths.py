@@ -185,6 +185,12 @@ class Paths:
         """The event log of the nodes that have run on demand since this home's cluster node stopped."""
         return self.state / "separate-log"
 
+    def find_replay_log(self) -> Path:
+        """Return the event log that replay reads by default: the cluster's, unless there is only a separate one."""
+        if self.separate_log.exists() and not self.log.exists():
+            return self.separate_log
+        return self.log
+
     def find_latest_log(self) -> Path:
         """Return the event log that was written last."""
 
