@@ -23,6 +23,7 @@ from exo_cli.engine.system.machine.resources import usable_cpu_count
 from tests.e2e.cluster import wait_until
 from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
 from tests.models.nodes import Node, peak_rss_bytes
+from tests.support.command_lines import add_defaults
 from tests.support.ports import free_port
 
 EXO = Path(sys.executable).with_name("exo")
@@ -102,7 +103,8 @@ def exo_server(
             with pin_to_core(core) if pinned_nodes else nullcontext():
                 nodes.append(stack.enter_context(Node(EXO, home, dict(env or {}), *nodes[:1], options=node_options)))
             nodes[0].exo("wait", f"node/{nodes[-1].name}")
-        nodes[0].exo("place", model, "--engine", "mlx", "--context", context, "--min-nodes", len(nodes), *options)
+        defaults = ("--engine", "mlx"), ("--context", context), ("--min-nodes", len(nodes))
+        nodes[0].exo("place", model, *add_defaults(options, *defaults))
         others = set(psutil.Process().children())
         url = stack.enter_context(nodes[0].serve())
         with urllib.request.urlopen(f"{url}/v1/models", timeout=60) as response:

@@ -26,6 +26,7 @@ from exo_cli import __version__
 from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption, PluginInfo
 from exo_cli.api.commands import add_fields_option, build_shared_options
 from exo_cli.cmdutil.option_flags import parse_token_count
+from exo_cli.cmdutil.repeated_options import install_repeat_check
 from exo_cli.commands import ALIASES, COMMANDS
 from exo_cli.config.settings import (
     CONFIG_EXEMPT_COMMANDS,
@@ -179,6 +180,7 @@ def load_builtin_command(name: str, target: str | None = None) -> Any:
     command.name = name
     add_fields_option(command)
     _add_common_options(command)
+    install_repeat_check(command, is_builtin=True)
     install_help(command, name)
     return apply_settings(install_fast_conversion(command))
 
@@ -456,6 +458,7 @@ def _load_root_command() -> Any:
     command = install_fast_conversion(typer.main.get_command(app))
     apply_settings(command)
     defer_setting_errors(command)
+    install_repeat_check(command, is_builtin=True)
     return install_help(command, "")
 
 

@@ -164,6 +164,7 @@ class Host(OutputPrinter):
 
     Attributes:
         selected_endpoint: the endpoint selected by option, environment or config, if any.
+        global_option_values: what the command line has given each option that may precede the command's name.
         any_version: whether the command also works with a node of another version.
         interrupt_message: the message printed on Ctrl-C.
         plugins: returns the installed plugins; set by the app.
@@ -174,6 +175,7 @@ class Host(OutputPrinter):
         """Create a context that prints to `console` and, until an endpoint is selected, uses the local node."""
         super().__init__(console)
         self.selected_endpoint: Endpoint | None = None
+        self.global_option_values: dict[str, list[str]] = {}
         self.any_version = False
         self.json_output = False
         self.interrupt_message = "interrupted"

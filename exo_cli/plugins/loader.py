@@ -16,6 +16,7 @@ import typer
 
 from exo_cli.api import Host, PluginInfo
 from exo_cli.api.commands import add_fields_option
+from exo_cli.cmdutil.repeated_options import install_repeat_check
 from exo_cli.config.settings import apply_settings
 from exo_cli.engine.core.errors import ExoError, FailedError, InternalError
 from exo_cli.engine.core.hints import quote
@@ -75,6 +76,7 @@ def build_plugin_command(target: typer.Typer) -> Any:
     command = typer.main.get_command(target)
     command.params = [param for param in command.params if param.name not in {"install_completion", "show_completion"}]
     add_fields_option(command)
+    install_repeat_check(command, is_builtin=False)
     return apply_settings(command)
 
 

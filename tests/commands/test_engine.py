@@ -17,6 +17,7 @@ from exo_cli.engine.system.gpu.gpus import Gpu
 from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.software import llama_server
 from exo_cli.engine.system.software.llama_server import PINNED_RELEASE, LlamaBuild, find_llama_server
+from tests.support.command_lines import add_defaults
 from tests.support.fake_gpus import write_llama_server, write_program
 from tests.support.llama_releases import ReleaseMirror, describe_release, name_archive, pack
 
@@ -80,7 +81,7 @@ def mirror(make_archive, tmp_path):
 
 @pytest.fixture
 def install(exo, mirror):
-    return lambda *options: exo("engine", "install", "--mirror", mirror.url, *options)
+    return lambda *options: exo("engine", "install", *add_defaults(options, ["--mirror", mirror.url]))
 
 
 def list_builds():

@@ -28,6 +28,7 @@ from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE, find_paths
 from exo_cli.engine.system.node_options import EMULATE_GPU_ENV, emulates_gpu
 from tests.engine.inference import smollm
 from tests.support import fork_server
+from tests.support.command_lines import add_defaults
 from tests.support.fast_clock import FAST_SIGNAL, NORMAL_SIGNAL
 from tests.support.ports import free_port
 
@@ -230,11 +231,11 @@ class Home:
         On Linux, `core` pins the node to one CPU so that runner threads do not stall each other on a busy machine.
         """
         assert self.node is None or self.node.process.poll() is not None, "the node is already running"
-        options = ["--reset", "--listen", self.address]
+        options = ["--reset"]
         options += [] if engine is None else ["--engine", f"scripted:{engine}"]
         options += [] if peer is None else ["--peer", peer.address]
         options += ["--name", name] if name else []
-        self.node = self.spawn("node", "start", *options, *argv)
+        self.node = self.spawn("node", "start", *options, *add_defaults(argv, ["--listen", self.address]))
         if core is not None and sys.platform == "linux":
             cores = sorted(os.sched_getaffinity(0))
             os.sched_setaffinity(self.pid, {cores[core % len(cores)]})

@@ -5,11 +5,12 @@ import urllib.error
 import urllib.request
 
 from tests.e2e.cluster import wait_until
+from tests.support.command_lines import add_defaults
 
 
 def start_server(home, *options):
     """Start `exo serve` on a free port, and return its URL without a path."""
-    server = home.spawn("serve", "--no-auto-place", "--listen", "127.0.0.1:0", *options)
+    server = home.spawn("serve", *add_defaults(options, ["--no-auto-place"], ["--listen", "127.0.0.1:0"]))
     return wait_until(lambda: server.err.partition("serving ")[2].partition("/v1\n")[0], "the server address")
 
 

@@ -11,6 +11,7 @@ from openai.types.chat import ChatCompletion
 from openai.types.responses import Response
 
 from tests.e2e.cluster import wait_until
+from tests.support.command_lines import add_defaults
 from tests.support.fake_chat_server import make_event, serve_chat
 from tests.support.fake_servers import serve_fake
 from tests.support.tables import read_table, write_table
@@ -291,7 +292,7 @@ def test_embedding_has_the_default_model_of_exo_embed(home, tmp_path):
     ],
 )
 def test_option_that_would_be_ignored_is_refused(home, tmp_path, options, message):
-    home.exo("batch", "-", "--out", tmp_path / "out", *options, stdin="a").failed(2, message)
+    home.exo("batch", "-", *add_defaults(options, ["--out", tmp_path / "out"]), stdin="a").failed(2, message)
 
 
 @pytest.mark.slow

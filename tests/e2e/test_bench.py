@@ -5,12 +5,13 @@ import sys
 
 import pytest
 
+from tests.support.command_lines import add_defaults
 from tests.support.output_schemas import validate_output
 from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = pytest.mark.long
 
-SMALL = ("--prompt-tokens", 40, "--output-tokens", 5, "--concurrency", "1,3", "--runs", 1)
+SMALL = (("--prompt-tokens", 40), ("--output-tokens", 5), ("--concurrency", "1,3"), ("--runs", 1))
 
 
 @pytest.fixture(scope="module")
@@ -28,7 +29,7 @@ def home(nodes):
 
 
 def bench(home, *argv):
-    return validate_output(home.exo("bench", *SMALL, *argv, "-o", "json", seconds=120).ok().out)["items"]
+    return validate_output(home.exo("bench", *add_defaults(argv, *SMALL), "-o", "json", seconds=120).ok().out)["items"]
 
 
 def test_selects_one_replica_and_warns_about_short_responses(home, script):
@@ -39,7 +40,8 @@ def test_selects_one_replica_and_warns_about_short_responses(home, script):
     assert [(item["test"], item["output_tokens"]) for item in items] == [("prefill", 1), ("decode", 5), ("decode", 15)]
     assert items[0]["prompt_tokens"] == 40
     assert not any(item["warnings"] for item in items)
-    assert "fewer than the 5 tokens" in home.exo("bench", short, *SMALL, "--endpoint", home.address).ok().err
+    options = add_defaults(["--endpoint", home.address], *SMALL)
+    assert "fewer than the 5 tokens" in home.exo("bench", short, *options).ok().err
 
 
 def test_reports_invalid_options_and_failed_requests(home, script):
@@ -94,7 +96,8 @@ def test_split_model_ignores_eos_and_times_its_ranks(home, nodes, tmp_path, arch
 @pytest.mark.slow
 def test_race_times_each_node_and_the_split(home, tmp_path):
     def tune(*argv):
-        output = home.exo("bench", "--tune", *SMALL, "--runs", 3, *argv, "-o", "json", seconds=600).ok()
+        options = add_defaults(["--runs", 3, *argv], *SMALL)
+        output = home.exo("bench", "--tune", *options, "-o", "json", seconds=600).ok()
         return validate_output(output.out)["items"], output.err
 
     home.exo("place", write_tiny_model(tmp_path / "raced", "llama", narrow=True, max_position_embeddings=1024)).ok()

@@ -13,6 +13,7 @@ from pathlib import Path
 import psutil
 
 from tests.e2e.cluster import give_user_key, shared_kernel_cache
+from tests.support.command_lines import add_defaults
 from tests.support.ports import free_port
 
 _USER_SETTINGS = ("EXO_", "XDG_", "HF_HOME", "HF_HUB_CACHE", "PYTHONPATH")
@@ -31,8 +32,8 @@ class Node:
     def __enter__(self):
         give_user_key(self._home)
         join = ["--peer", self._peer.address] if self._peer else []
-        options = ["--no-beacon", "--listen", self.address, "--name", self.name, *join, *self._options]
-        item = self.exo("node", "start", "-d", "--reset", *options)
+        options = add_defaults(self._options, ["--no-beacon"], ["--listen", self.address], ["--name", self.name])
+        item = self.exo("node", "start", "-d", "--reset", *join, *options)
         self.id, self.process = item["node_id"], psutil.Process(item["pid"])
         return self
 
@@ -80,7 +81,7 @@ class Node:
     @contextmanager
     def serve(self, *options):
         """Run `exo serve` on a free port and yield its URL."""
-        command = [self._program, "serve", "--no-auto-place", "--listen", "127.0.0.1:0", *options]
+        command = [self._program, "serve", *add_defaults(options, ["--no-auto-place"], ["--listen", "127.0.0.1:0"])]
         with subprocess.Popen(command, cwd=self._home, env=self._env, stderr=subprocess.PIPE, text=True) as server:
             try:
                 line = server.stderr.readline()

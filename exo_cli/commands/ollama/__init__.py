@@ -24,6 +24,7 @@ from exo_cli.api import (
     normalize_model_name,
     select_endpoint,
 )
+from exo_cli.cmdutil.repeated_options import add_global_values, check_single_value
 from exo_cli.commands import ALIASES
 from exo_cli.commands.ollama.arguments import Arguments, split_arguments
 from exo_cli.commands.ollama.ps import list_instances
@@ -72,11 +73,9 @@ def run_alias(ctx: typer.Context, run: CommandRunner) -> None:
         start = ctx.args.index(model)  # The model may be a file too.
         words = [*ctx.args[:start], *join_file_names(ctx.args[start:], prompt)]
         arguments = split_arguments(name, words, alias.options)
-    flags = [word.partition("=")[0] for word in arguments.options]
-    if "--endpoint" in flags:  # Apply it now: a handler may query the node before the built-in command parses it.
-        index = flags.index("--endpoint")
-        _, _, inline_value = arguments.options[index].partition("=")
-        select_endpoint(ctx, inline_value or arguments.options[index + 1])
+    if arguments.endpoints:  # Apply it now: a handler may query the node before the built-in command parses it.
+        check_single_value("--endpoint", add_global_values(host, "--endpoint", arguments.endpoints))
+        select_endpoint(ctx, arguments.endpoints[0])
     if not stops_all:
         alias.handler(Call(host, run, arguments))
     elif arguments.positional or list_instances(host)["items"]:
@@ -174,8 +173,20 @@ def _show(call: Call) -> None:
             console.out.reconfigure(encoding="utf-8")  # Input files are read as UTF-8 in any locale.
         console.text(_format_part(call.host, model, part_flag))
     else:
-        selection = _SHOW_OPTIONS[part_flag] if part_flag else []
-        call.run("models", "show", *selection, *options, "--", model)
+        call.run("models", "show", *_select_part(call, part_flag), *options, "--", model)
+
+
+def _select_part(call: Call, part_flag: str | None) -> list[str]:
+    """Return the options of `exo models show` that select a part, unless the user has given the same option."""
+    if part_flag is None:
+        return []
+    options = call.arguments.options
+    if part_flag == "--parameters":
+        is_given = any(word.startswith("--fields") for word in options)
+    else:
+        precedes_alias = "--output" in call.host.global_option_values
+        is_given = precedes_alias or any(word.startswith(("-o", "--output")) for word in options)
+    return [] if is_given else _SHOW_OPTIONS[part_flag]
 
 
 def _parse_part_flag(arguments: Arguments, model: str) -> str | None:
@@ -290,8 +301,8 @@ def _create(call: Call) -> None:
     ollama_options = call.arguments.own  # the options that Ollama defines
     exo_options = call.arguments.options  # all other options, which are passed on
     name = call.arguments.positional[0].removesuffix(":latest")
-    file = ollama_options.get("--file") or ollama_options.get("-f") or "Modelfile"
-    if quantization := ollama_options.get("--quantize") or ollama_options.get("-q"):
+    file = ollama_options.get("--file") or "Modelfile"
+    if quantization := ollama_options.get("--quantize"):
         raise UsageError("a preset cannot quantize its model", _suggest_conversion(call.host, file, name, quantization))
 
     old_preset = _find_preset(call.host, name)

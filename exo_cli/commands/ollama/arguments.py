@@ -4,17 +4,21 @@ from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 
 from exo_cli.api import UsageError
+from exo_cli.cmdutil.repeated_options import check_single_value
 from exo_cli.completion.command_line import CommandLine
 from exo_cli.completion.table import load_command_table
+
+_LONG_FLAGS = {"-f": "--file", "-q": "--quantize"}
 
 
 @dataclass(slots=True)
 class Arguments:
-    """`own` maps Ollama's options to their values (`true` for a bare flag). `options` are passed on as typed."""
+    """`own` maps Ollama's long flags to their values (`true` if bare). `options` are passed on as typed."""
 
     positional: list[str] = field(default_factory=list[str])
     own: dict[str, str] = field(default_factory=dict[str, str])
     options: list[str] = field(default_factory=list[str])
+    endpoints: list[str] = field(default_factory=list[str])
 
     def is_on(self, flag: str) -> bool:
         return self.own.get(flag, "false") != "false"
@@ -27,12 +31,20 @@ def split_arguments(alias: str, words: Sequence[str], own_options: Container[str
         raise UsageError(f"option {line.incomplete_option!a} requires an argument", f"exo {alias} --help")
     arguments = Arguments(line.positional)
     for name, option_words in line.options:
-        if name not in own_options:
+        value = _read_value(name, option_words)
+        if name in own_options:
+            flag = _LONG_FLAGS.get(name, name)
+            check_single_value(flag, [arguments.own.setdefault(flag, value), value])
+        else:
             arguments.options += option_words
-        elif len(option_words) == 2:  # --option value
-            arguments.own[name] = option_words[1]
-        elif option_words == [name]:
-            arguments.own[name] = "true"
-        else:  # --option=value or -oVALUE
-            arguments.own[name] = option_words[0].removeprefix(name).removeprefix("=")
+        if name == "--endpoint":
+            arguments.endpoints.append(value)
     return arguments
+
+
+def _read_value(name: str, option_words: list[str]) -> str:
+    if len(option_words) == 2:  # --option value
+        return option_words[1]
+    if option_words == [name]:
+        return "true"
+    return option_words[0].removeprefix(name).removeprefix("=")  # --option=value or -oVALUE
