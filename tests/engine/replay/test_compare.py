@@ -266,6 +266,26 @@ def test_failure_only_in_abandoned_records_is_unreported(write_home):
     assert "only in abandoned records" in item["findings"][0]["why"]
 
 
+@pytest.mark.parametrize("status", ["Loading", "Ready"])
+def test_failure_that_the_losing_side_recovered_from_needs_no_action(write_home, status):
+    losing = make_records([*EVENTS, status_event("Failed"), status_event("Ready", attempt=2)])
+    merged = [*losing[:9], make_records([*EVENTS, status_event(status, attempt=2)], term=2)[9]]
+    winner = write_home("a", merged)
+    loser = write_home("c", merged, abandoned=losing, journal=[FAILURE_ENTRY])
+    item, exit_code = run_compare(winner, loser, check=True)
+    [finding] = item["findings"]
+    assert (finding["kind"], finding["until_index"], exit_code) == ("unreported", 8, 0)
+    assert finding["remedy"] == "no action needed: the runner has restarted since"
+
+
+@pytest.mark.parametrize(("failed_at", "expected_code"), [("00:00:08.500", 0), ("00:00:09.500", 1)])
+def test_lower_attempt_ends_a_failure_only_if_it_was_logged_later(write_home, failed_at, expected_code):
+    records = make_records([*EVENTS, status_event("Ready", attempt=9)])
+    entry = {**FAILURE_ENTRY, "attempt": 40, "at": f"2026-01-01T{failed_at}Z"}
+    _, exit_code = run_compare(write_home("a", records), write_home("c", records, journal=[entry]), check=True)
+    assert exit_code == expected_code
+
+
 def test_malformed_journal_entries_are_ignored(write_home):
     records = make_records(EVENTS)
     malformed = [{"kind": "failed"}, {"kind": "failed", "id": 7, "index": "x"}, {**FAILURE_ENTRY, "attempt": "1"}]

@@ -16,7 +16,7 @@ from exo_cli.engine.core.invariants.findings import UNREPORTED, Finding
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.replay.reports import ComparedLog, ComparedRecord, RecordDifference
 from exo_cli.engine.core.runners import RunnerFailed
-from exo_cli.engine.core.state import State
+from exo_cli.engine.core.state import Runner, State
 
 MAX_TEXT_CHARS = 200
 
@@ -231,10 +231,11 @@ class UnreportedFailures:
                 continue
             self._reported.add(failure_key)  # The journals may list the same failure again.
             kind_and_id = (UNREPORTED, failure.id)
-            diagnostic = Diagnostic(self._explain_failure(failure, failure_key), _suggest_remedy(failure, state))
+            ending = _describe_ending(failure, state)
+            remedy = Hint("exo runners", f"no action needed: {ending}") if ending else _suggest_remedy(failure, state)
+            diagnostic = Diagnostic(self._explain_failure(failure, failure_key), remedy)
             # The finding begins at the node's last log index before the failure, and cites that record as its evidence.
-            needs_action = failure.instance_id in state.instances or failure.id in state.runners
-            until_index = None if needs_action else failure.index
+            until_index = failure.index if ending else None
             yield Finding.from_diagnostic(kind_and_id, diagnostic, failure.index, until_index, [failure.index])
 
     def _explain_failure(self, failure: JournalFailure, key: tuple[str, int | None]) -> str:
@@ -260,9 +261,27 @@ def _get_failure_key(event: Event | None) -> tuple[str, int | None] | None:
             return None
 
 
+def _describe_ending(failure: JournalFailure, state: State) -> str | None:
+    """Return how the final `state` shows that a failure is over, or None if the failure may last."""
+    runner = state.runners.get(failure.id)
+    if runner is None:
+        return None if failure.instance_id in state.instances else "it and its instance no longer exist"
+    if _is_later_process(runner, failure) and not isinstance(runner.status, RunnerFailed):
+        return "the runner has restarted since"
+    return None
+
+
+def _is_later_process(runner: Runner, failure: JournalFailure) -> bool:
+    """Return whether a runner's logged status is that of a process which started after the failed one."""
+    if runner.attempt is None or failure.attempt is None or runner.attempt == failure.attempt:
+        return False
+    if runner.attempt > failure.attempt:
+        return True
+    # A restarted node numbers its attempts from the log index, which a merge may have set back.
+    return (format_rfc3339(runner.since) or "") > failure.at
+
+
 def _suggest_remedy(failure: JournalFailure, state: State) -> str:
     if failure.instance_id in state.instances:
         return f"exo runners restart {quote(failure.instance_id)}"
-    if failure.id in state.runners:
-        return f"exo runners forget {quote(failure.id)}"
-    return Hint("exo runners", "no action needed: it and its instance no longer exist")
+    return f"exo runners forget {quote(failure.id)}"
