@@ -17,7 +17,7 @@ from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.desired_state import PAUSE_SECONDS
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.events import By, Record, TaskCreated, TaskStatusUpdated
-from exo_cli.engine.core.hints import Hint, split_hint
+from exo_cli.engine.core.hints import Hint, fits_two_lines, split_hint
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import CordonNode, Submission
 from exo_cli.engine.core.protocol.log_format import decode_line
@@ -175,6 +175,8 @@ class Owner(LawScenario):
             is_ongoing = item.get("status", "ongoing") == "ongoing"
             if remedy := Hint(item.get("remedy") or "", item.get("advice") or ""):
                 self.remedies.setdefault(remedy, item.get("kind", "instance"))
+                if not fits_two_lines(remedy):
+                    self.world.fail(f"the remedy exceeds two lines: {remedy}")
             if is_ongoing:
                 remedies.append(remedy or "exo wait")
         return remedies

@@ -38,19 +38,11 @@ RESTART_HOST = "exo node restart node/{host}"  # Without the name, it restarts w
 # Faults without a row in `CONDITION_TYPES`. A link leads from `peer` to `host`.
 NODE_LOST = Diagnostic(
     "{host} is not responding",
-    Hint(
-        RESTART_HOST,
-        "restart the node on {host}; if it runs, try exo doctor network; "
-        "if it is permanently gone and all others are up, exo cluster rotate",
-    ),
+    Hint(RESTART_HOST, "restart the node on {host}; if it runs, try exo doctor network"),
 )
 DATA_MISSING = Diagnostic(
     "the cluster data of {host} is missing",
-    Hint(
-        "exo cluster invite",
-        "if its disk is not just unmounted, get a code on another member, then run exo cluster leave and "
-        "exo cluster join on {host}; without other members, leave and run exo node start",
-    ),
+    Hint("exo cluster invite", "unless its disk is unmounted, run exo cluster leave and exo cluster join on {host}"),
 )
 NO_QUORUM = Diagnostic(
     "no quorum (unreachable voters: {hosts}); this cluster was created with --strict",
@@ -68,7 +60,7 @@ LINK_SEVERED = Diagnostic(
     "{peer} cannot connect to {host}, which is running, and gets no connection from it",
     Hint(
         "exo doctor network",
-        "check what separates {peer} and {host}: client isolation on Wi-Fi, a guest network, a VPN or a missing route",
+        "check for client isolation on Wi-Fi, a guest network, a VPN or a missing route",
     ),
 )
 PORT_BLOCKED = Diagnostic(

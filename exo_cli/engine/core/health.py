@@ -155,7 +155,7 @@ CONDITION_TYPES: Final[Mapping[ConditionKind, ConditionType]] = {
             "{host} runs another version of exo",
             Hint(
                 _CONFIRM,
-                "install the same version on {host} and the others, and run exo node restart on each that changed",
+                "install the same version on {host} and the others, then exo node restart on each",
             ),
         ),
     ),
@@ -172,7 +172,7 @@ CONDITION_TYPES: Final[Mapping[ConditionKind, ConditionType]] = {
         Impact.NONE,
         Diagnostic(
             "{host} is locked out: its cluster secret is missing",
-            Hint(RESTART_HOST, "on {host}, after copying the file secret (mode 600) from the data directory of {peer}"),
+            Hint(RESTART_HOST, "on {host}, after copying the file secret (mode 600) from {peer}'s data directory"),
         ),
     ),
     ConditionKind.SECRET_MISMATCH: ConditionType(
@@ -181,9 +181,7 @@ CONDITION_TYPES: Final[Mapping[ConditionKind, ConditionType]] = {
             "{host} has another cluster secret, so {peer} is locked out if it missed an exo cluster rotate",
             Hint(
                 "exo cluster invite",
-                "if one of them missed a rotation or was restored from a backup, get a code on the other, then run "
-                "exo cluster leave and exo cluster join on the outdated one; "
-                "if {host} has moved to another cluster and all others are up, exo cluster rotate on {peer} forgets it",
+                "rejoin the outdated one; if {host} switched clusters, exo cluster rotate on {peer}",
             ),
         ),
     ),

@@ -6,6 +6,7 @@ from typing import Self
 
 _SEPARATOR = "  # "
 _ADVICE_PREFIX = "# "
+_MAX_PART_COLUMNS = 90  # A label such as "  remedy: " fills the line to 100.
 
 
 class Hint(str):
@@ -61,6 +62,11 @@ def fill_hint(template: str, **values: object) -> Hint:
     command, explanation = split_hint(template)
     quoted = {name: quote(value) for name, value in values.items()}
     return Hint(command.format_map(quoted), explanation.format_map(values))
+
+
+def fits_two_lines(hint: str) -> bool:
+    """Return whether a hint's command and its explanation each fit on one labeled line of 100 columns."""
+    return all(len(part) <= _MAX_PART_COLUMNS for part in split_hint(hint))
 
 
 def format_hint(hint: str) -> list[str]:

@@ -12,7 +12,7 @@ from exo_cli.engine.core.declaration import PendingPlacement
 from exo_cli.engine.core.diagnostics import RESTART_HOST, Diagnostic
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import ConditionKind
-from exo_cli.engine.core.hints import Hint, quote, split_hint
+from exo_cli.engine.core.hints import Hint, fill_hint, fits_two_lines, quote, split_hint
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import ABSENCE_KINDS, RUNNER_KINDS, Incident, InstanceInfo, Outage
 from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
@@ -21,13 +21,32 @@ from exo_cli.engine.replay.names import Names
 from exo_cli.engine.store.catalogue import shorten_model_name
 from exo_cli.engine.system.machine.macos_memory import NO_WIRING_ENV
 
+# How to keep a recurring fault from returning. `host` and `peer` are node IDs, which the report replaces with names.
+_KEEP_CONTACT = Hint(
+    "exo doctor network", "{host} keeps losing {peer}: use a cable, keep both awake, and check firewalls"
+)
+_FIX_ADDRESS = Hint("exo doctor network", "give {host} a fixed address, e.g. by a DHCP reservation")
+_FREE_MEMORY = Hint("exo status", "{host} keeps running out of memory: close other programs, or place less on it")
+_STOP_KILLER = Hint("exo status", "another program on {host} keeps killing the runner, such as earlyoom")
+_SET_CLOCK = Hint("exo doctor", "let {host} set its clock from the network")
+_CHECK_DISK = Hint("exo models verify {model}", "check the disk of {host}, and what else writes to it")
+_STILL_FAILING = Hint(
+    "exo runners logs {runner}", "restarts have not helped; this shows what the runner did before each failure"
+)
+_FAILING_AGAIN = Hint(
+    "exo runners logs {runner}", "it recovers, but keeps failing; this shows what the runner did before each failure"
+)
+# Advice for reading a node's logs.
+_KERNEL_PANIC = Hint.advice(f"if {{host}} had a kernel panic, run its node with {NO_WIRING_ENV}=1")
+_NODE_ENDS = Hint.advice("check the power and memory of {host}; this shows why it keeps ending")
+_NODE_FAILURES = Hint.advice("this shows what preceded each failure")
+
 
 def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurring: bool) -> str | None:
     """Return the best remedy for an incident, or None if it is over and will not recur. Advice names nodes by ID."""
     is_ongoing = incident.end is None
     if not is_ongoing and _may_be_kernel_panic(incident, fold):
-        preface = f"if {incident.node_id} had a kernel panic, run its node with {NO_WIRING_ENV}=1; "
-        return _suggest_node_logs(incident.node_id, fold, names, shows="what ran before", preface=preface)
+        return _suggest_node_logs(incident.node_id, fold, names, _KERNEL_PANIC)
     may_recur = is_recurring and not incident.is_retired
     if not (is_ongoing or may_recur):
         return None
@@ -139,43 +158,39 @@ def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str 
     has_runner_recovered = bool(incident.runner_id) and incident.cleared is not None
     if has_own_remedy and not has_runner_recovered:  # A remedy such as a restart is useless once the runner works.
         command, advice = split_hint(incident.remedy)
-        return Hint(command, f"it keeps returning: {advice}")
+        prefaced = Hint(command, f"it keeps returning: {advice}")
+        return prefaced if fits_two_lines(names.substitute(prefaced)) else incident.remedy
     host = incident.node_id
     peer = incident.peer_id or "its peers"
     has_fault_ended = incident.cleared is not None
     is_incident_ongoing = incident.end is None  # A model can stay down after the fault has ended.
     match incident.root_cause:
         case "partition" | "link":
-            advice = (
-                f"{host} keeps losing contact with {peer}: use a cable, keep both awake, and allow incoming connections"
-            )
-            return Hint("exo doctor network", advice)
+            return fill_hint(_KEEP_CONTACT, host=host, peer=peer)
         case "address":
-            return Hint("exo doctor network", f"give {host} a fixed address, e.g. by a DHCP reservation")
+            return fill_hint(_FIX_ADDRESS, host=host)
         case "host":
-            preface = f"check the power and memory of {host}; "
-            return _suggest_node_logs(host, fold, names, shows="why its node keeps ending", preface=preface)
+            return _suggest_node_logs(host, fold, names, _NODE_ENDS)
         case "memory" if has_fault_ended:
-            return Hint("exo status", f"{host} keeps running out of memory: close other programs, or place less on it")
+            return fill_hint(_FREE_MEMORY, host=host)
         case "runner" if incident.failure_cause is FailureCause.SIGNAL:
-            return Hint("exo status", f"another program on {host} keeps killing the runner, such as earlyoom")
+            return fill_hint(_STOP_KILLER, host=host)
         case "runner" if incident.runner_id in fold.state.runners:
-            outcome = "restarts have not helped" if is_incident_ongoing else "it recovers, but keeps failing"
-            logs_command = f"exo runners logs {quote(incident.runner_id)}"
-            return Hint(logs_command, f"{outcome}; this shows what the runner did before each failure")
+            template = _STILL_FAILING if is_incident_ongoing else _FAILING_AGAIN
+            return fill_hint(template, runner=incident.runner_id)
         case _ if incident.kind == "clock_jumped":
-            return Hint("exo doctor", f"let {host} set its clock from the network")
+            return fill_hint(_SET_CLOCK, host=host)
         case _ if incident.kind == "files_damaged":
-            verify_command = f"exo models verify {quote(incident.model_id)}"
-            return Hint(verify_command, f"check the disk of {host}, and what else writes to it")
+            return fill_hint(_CHECK_DISK, host=host, model=incident.model_id)
         case _ if is_incident_ongoing and incident.kind not in RUNNER_KINDS:
             return None  # Advice to read the logs would outrank the remedy for the ongoing fault.
         case _:
-            return _suggest_node_logs(host, fold, names, shows="what preceded each failure")
+            return _suggest_node_logs(host, fold, names, _NODE_FAILURES)
 
 
-def _suggest_node_logs(host: str, fold: LogFold, names: Names, *, shows: str, preface: str = "") -> Hint:
+def _suggest_node_logs(host: str, fold: LogFold, names: Names, template: str) -> Hint:
     """Return the hint to read a node's logs: from any machine if it is a member, and otherwise on its own."""
+    _, advice = split_hint(fill_hint(template, host=host))
     if host in fold.state.nodes:
-        return Hint(f"exo node logs {quote(names.select_host_argument(host))}", f"{preface}this shows {shows}")
-    return Hint("exo node logs", f"{preface}this, on {host} once its node runs, shows {shows}")
+        return Hint(f"exo node logs {quote(names.select_host_argument(host))}", advice)
+    return Hint("exo node logs", f"on {host}: {advice}")

@@ -378,7 +378,8 @@ def test_model_that_computes_nan_is_to_be_verified_or_restored(commit, remedy):
     failure = report("i-old-1", "Failed", error_message=NON_FINITE_LOGITS, cause="engine_error", defect="nan_logits")
     [incident] = replay(*(placed if step == place() else step for step in SERVING), failure)
     assert incident["remedy"].startswith(remedy)
-    assert "the memory or the GPU of laptop.local" in incident["advice"]
+    assert "on laptop.local; " in incident["advice"]
+    assert incident["advice"].endswith("RAM or GPU may be faulty")
 
 
 def heal_from(cause):

@@ -147,7 +147,7 @@ SCENARIOS = {
     "clean stop": (
         [*SERVING, STOPPING, *LOSS],
         "node stopped: laptop.local (qwen3-4b)  [ongoing]",
-        "exo cluster rotate\n  remedy: exo node restart node/n-b\n",
+        "try exo doctor network\n  remedy: exo node restart node/n-b\n",
     ),
     "upgrade": (
         [*SERVING, STOPPING, *LOSS, events.NodeRefused(node_id="n-b", protocol=9, own_protocol=4)],

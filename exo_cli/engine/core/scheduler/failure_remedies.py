@@ -17,10 +17,13 @@ _RESTART = "exo runners restart {instance}"
 _RETRY = Hint(_RESTART, "after fixing the cause")
 _THEN_RETRY = f"after fixing the cause, run {_RESTART}"
 _LOGS = Hint("exo runners logs {runner_id}", "this shows what the runner did before it failed")
-_SHORTEN = "or place the model with a smaller --context"
-_SUSPECT_HARDWARE = "if it is intact, the memory or the GPU of {host} may be faulty"
-_RESTORE_MODEL = Hint(_RESTART, f"first restore {{source}} on {{host}} from a good copy; {_SUSPECT_HARDWARE}")
-_VERIFY_MODEL = Hint("exo models verify {model}", f"run this on {{host}} to check the model; {_SUSPECT_HARDWARE}")
+_LOGS_THEN_RETRY = Hint("exo runners logs {runner_id}", f"see what the runner did; {_THEN_RETRY}")
+_SHORTEN = "or place with a smaller --context"
+_RESTORE_MODEL = Hint(_RESTART, "first restore {source} on {host}; or its RAM or GPU may be faulty")
+_VERIFY_MODEL = Hint(
+    f"exo models verify {{model}} && {_RESTART}",
+    "run this on {host}; if the model is intact, the RAM or GPU may be faulty",
+)
 # Only the runner's own log can explain the other causes.
 _HINT_BY_CAUSE: Final[Mapping[FailureCause | None, str]] = {
     FailureCause.HOST_MEMORY: Hint(_RESTART, f"first free memory on {{host}} or raise its limit; {_SHORTEN}"),
@@ -30,7 +33,7 @@ _HINT_BY_CAUSE: Final[Mapping[FailureCause | None, str]] = {
     FailureCause.FILE_UNREADABLE: Hint(_RESTART, "first check the permissions and the disk of {path} on {host}"),
     FailureCause.DISK_FULL: Hint(_RESTART, "first free disk space on {host}"),
     FailureCause.RESOURCE_LIMIT: Hint(
-        _RESTART, "first raise the limits on open files and processes on {host} (ulimit -n, -u) and restart its node"
+        _RESTART, "first raise the file and process limits (ulimit -n, -u) on {host} and restart its node"
     ),
     FailureCause.INSTALLATION: Hint(_RESTART, "first reinstall what is missing on {host}; exo doctor there says how"),
     FailureCause.SERVER: Hint(
@@ -88,7 +91,7 @@ def list_failure_hints(state: State, instance: Instance, *, is_retried: bool = F
         return [Hint(f"exo delete {instance.instance_id} && {place}", advice)]
     templates = _list_specific_hints(state, instance, failure)
     if not templates and not is_retried:
-        templates = (Hint(_LOGS, _THEN_RETRY),) if failure.runner_id else (_RETRY,)
+        templates = (_LOGS_THEN_RETRY,) if failure.runner_id else (_RETRY,)
     model_id = instance.model_card.model_id
     source = instance.model_card.path or model_id
     values = {**failure._asdict(), "instance": instance.instance_id, "source": source, "model": model_id}
@@ -102,5 +105,5 @@ def _list_specific_hints(state: State, instance: Instance, failure: Failure) -> 
     defect = state.failures[instance.instance_id].defect if failure.runner_id else None
     if defect is Defect.NAN_LOGITS:  # The weights may be corrupt.
         is_from_hub = bool(instance.model_card.commit)  # Only the hub publishes checksums to verify against.
-        return (Hint(_VERIFY_MODEL, _THEN_RETRY),) if is_from_hub else (_RESTORE_MODEL,)
+        return (_VERIFY_MODEL,) if is_from_hub else (_RESTORE_MODEL,)
     return _HINTS_BY_DEFECT.get(defect, ())

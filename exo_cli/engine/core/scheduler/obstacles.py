@@ -9,7 +9,7 @@ from exo_cli.engine.core.declaration import Declaration, PendingPlacement, Pendi
 from exo_cli.engine.core.desired_state import describe_pending, spec_of
 from exo_cli.engine.core.diagnostics import NODE_LOST, RESTART_HOST, Diagnostic
 from exo_cli.engine.core.events import RolloutUpdated
-from exo_cli.engine.core.hints import Hint, fill_hint, format_hint_inline, quote
+from exo_cli.engine.core.hints import Hint, fill_hint, fits_two_lines, format_hint_inline, quote
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
@@ -35,7 +35,7 @@ class _Obstacle(NamedTuple):
 def diagnose_pending(state: State, pending: PendingPlacement, absent: Mapping[str, str]) -> Diagnostic:
     """Return why a placement waits, and the next step. `absent` has the names of the nodes that may return, by ID.
 
-    A step that deletes a model or lifts a limit is only an alternative while one of the model's nodes may return.
+    While one of the model's nodes may return, that comes before any step that deletes a model or lifts a limit.
     """
     cause = describe_pending(state, pending)
     lost = follow_hosts(state, pending)
@@ -53,8 +53,7 @@ def diagnose_pending(state: State, pending: PendingPlacement, absent: Mapping[st
 
     for node_id in (*lost.node_ids, *spec_of(state, lost).nodes):
         if node_id in absent and not state.is_retired(node_id):
-            alternative = remedy and f"or, {format_hint_inline(remedy)}"
-            return Diagnostic(cause, Hint(NODE_LOST.fill(host=absent[node_id]).remedy, alternative))
+            return Diagnostic(cause, NODE_LOST.fill(host=absent[node_id]).remedy)
         # A client reports no engines or GPUs, so no plan can be tried on it.
         if not obstacles and node_id in state.nodes and state.nodes[node_id].facts.is_client:
             host = state.nodes[node_id].facts.name
@@ -91,8 +90,12 @@ def suggest_rollout_remedy(state: State, declaration: Declaration) -> str:
 
 
 def _join_remedies(obstacles: Sequence[_Obstacle]) -> Hint:
+    """Return the first step. It names the later ones if they fit on its line, and otherwise counts them."""
     later_steps = (f"then {format_hint_inline(obstacle.remedy)}" for obstacle in obstacles[1:])
-    return Hint(obstacles[0].remedy, "; ".join(later_steps))
+    all_steps = Hint(obstacles[0].remedy, "; ".join(later_steps))
+    if len(obstacles) == 1 or fits_two_lines(all_steps):
+        return all_steps
+    return Hint(obstacles[0].remedy, f"step 1 of {len(obstacles)}")
 
 
 def _find_obstacles(state: State, pending: PendingPlacement, lost: Instance) -> list[_Obstacle]:

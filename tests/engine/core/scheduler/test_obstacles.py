@@ -45,6 +45,12 @@ def test_every_needed_step_is_given():
     assert diagnostic.advice.endswith("exo node restart node/host-a --max-memory 8192MiB")
 
 
+def test_steps_that_exceed_a_line_are_counted():
+    limit = MemoryLimit(node_id="a", limit_bytes=MIB, size_bytes=8192 * MIB)
+    diagnostic = diagnose({"a": {"max_memory_bytes": 100 * MIB}}, cordoned="a", limits=(limit,))
+    assert (diagnostic.command, diagnostic.advice) == ("exo node uncordon host-a", "step 1 of 3")
+
+
 def test_learned_limit_is_named():
     limit = MemoryLimit(node_id="a", limit_bytes=MIB, size_bytes=8192 * MIB)
     assert diagnose({"a": {}}, limits=(limit,)).command == "exo node uncordon host-a --reset-limits"
@@ -56,7 +62,8 @@ def test_deleting_a_model_is_the_last_resort():
     assert diagnose({"a": {}, "b": {}}, others=others, cordoned="b").remedy == "exo node uncordon host-b"
     diagnostic = diagnose({"a": {}}, others=others, absent={"z": "mini"})
     assert diagnostic.command == "exo node restart node/mini"
-    assert diagnostic.advice.endswith("exo delete big")
+    assert "exo delete" not in diagnostic.remedy
+    assert "other holds the memory" in diagnostic.cause
 
 
 def test_another_replica_of_the_model_is_not_to_be_deleted():
