@@ -205,12 +205,23 @@ class Owner(LawScenario):
             case ["node", "restart", target, "--max-memory", size]:
                 n_bytes = int(size.removesuffix("MiB")) * MIB
                 self.restart(self.world.nodes[target.removeprefix("node/")], max_memory_bytes=n_bytes)
+            case ["node", "drain", host]:
+                self.drain(self.world.nodes[host])
             case ["node", "uncordon", host, *flags] if flags in ([], ["--reset-limits"]):
                 gateway.call(rpc.uncordon(node_id=host, reset_limits=bool(flags)))
             case ["apply", "--export", "|", "exo", "apply", "-f", "-"]:
                 gateway.apply(gateway.export())
             case _:
                 self.world.fail(f"unknown command: {command}")
+
+    def drain(self, node: SimNode) -> None:
+        """Drain a node whose fault lasts, and check that the model has left it without losing a replica."""
+        n_ready = self._count_ready()
+        self.gateway.call(rpc.drain(node_id=node.name, timeout_seconds=3 * STEP_SECONDS))
+        self._settle()
+        self.send_request()
+        if node.executor.processes or self._count_ready() < n_ready or self.requests[-1].has_failed:
+            self.world.fail(f"draining {node.name} has not moved the model away from its fault")
 
     def restart(self, node: SimNode, **facts: object) -> None:
         if node.is_alive:

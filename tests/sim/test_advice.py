@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.sim.advice import N_SEEDS, Owner
+from tests.sim.advice import N_SEEDS, Owner, list_commands
 from tests.sim.world import InvariantViolationError
 from tests.support.tiers import sample
 
@@ -14,6 +14,16 @@ def test_following_the_advice_restores_the_declared_replicas(seed):
     owner = Owner(seed)
     owner.run()
     owner.check_failed_requests()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("seed", "reader"), [(53, "replay"), (106, "status")])
+def test_host_under_memory_pressure_is_drained_and_then_returned_to_use(seed, reader):
+    owner = Owner(seed)
+    owner.run()
+    commands = [command for remedy in owner.remedies for command in list_commands(remedy)]
+    assert (owner.reader, commands) == (reader, ["exo node drain n1", "exo node uncordon n1"])
+    assert not owner.gateway.node.replica.state.cordons
 
 
 @pytest.mark.long

@@ -125,7 +125,7 @@ CONDITION_TYPES: Final[Mapping[ConditionKind, ConditionType]] = {
     ),
     ConditionKind.MEMORY_PRESSURE: ConditionType(
         Impact.AVOID,
-        Diagnostic("{host} is short of memory", Hint(_CONFIRM, "close other programs on {host}, or delete a model")),
+        Diagnostic("{host} is short of memory", Hint(_CONFIRM, "close other programs or models on {host}")),
     ),
     ConditionKind.CPU_THROTTLED: ConditionType(
         Impact.AVOID,

@@ -15,6 +15,7 @@ from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.core.hints import Hint, fill_hint, fits_two_lines, quote, split_hint
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import ABSENCE_KINDS, RUNNER_KINDS, Incident, InstanceInfo, Outage
+from exo_cli.engine.core.scheduler.condition_remedies import suggest_workaround
 from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
 from exo_cli.engine.core.scheduler.obstacles import diagnose_pending, suggest_rollout_remedy
 from exo_cli.engine.replay.names import Names
@@ -87,6 +88,8 @@ def _iter_remedies(
         yield suggest_rollout_remedy(state, declaration)
     for outage in outages:
         yield from _iter_replica_remedies(incident, outage, fold)
+    if incident.condition is not None and incident.cleared is None and not incident.awaited_ids:
+        yield suggest_workaround(state, incident.condition)
     # Skip prevention if a model is no longer retried, since it would stay down anyway.
     if is_recurring and not any(outage.status == "down" and has_given_up(outage, fold) for outage in outages):
         yield _suggest_undo(incident, fold)

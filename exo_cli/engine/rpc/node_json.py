@@ -32,6 +32,7 @@ from exo_cli.engine.core.protocol.device_json import device_item
 from exo_cli.engine.core.protocol.instance_json import instance_items, needed_downloads
 from exo_cli.engine.core.protocol.link_json import link_problem_items
 from exo_cli.engine.core.quorum import diagnose_no_quorum
+from exo_cli.engine.core.scheduler.condition_remedies import suggest_workaround
 from exo_cli.engine.core.scheduler.drainer import instances_on_node
 from exo_cli.engine.core.scheduler.failure_remedies import find_failure, list_failure_hints
 from exo_cli.engine.core.scheduler.obstacles import diagnose_pending
@@ -256,7 +257,10 @@ def _node_faults(node: RpcContext, members: list[rpc.Node]) -> Iterator[rpc.Faul
         if is_own_server and any(_server_faults(node)):
             continue  # That fault also has the remedy.
         host = condition.host or condition.node_id
-        item = _diagnosed_item(condition.kind.value, condition.node_id, host, diagnose_condition(condition))
+        diagnostic = diagnose_condition(condition)
+        if workaround := suggest_workaround(node.state, condition):
+            diagnostic = diagnostic._replace(remedy=workaround)
+        item = _diagnosed_item(condition.kind.value, condition.node_id, host, diagnostic)
         item["fatal"] = CONDITION_TYPES[condition.kind].needs_action
         yield {**item, "peer_id": condition.peer_id} if condition.peer_id else item
     if not any(each.kind in SECRET_KINDS and each.observer_id == node.node_id for each in conditions):

@@ -339,7 +339,10 @@ def test_every_condition_is_an_incident_with_its_remedy(kind):
     models = [] if kind is ConditionKind.SERVER_DOWN else ["qwen3-4b"]  # They still answer through other nodes.
     assert (incident["kind"], incident["host"], incident["models"]) == (kind, HOSTS["n-b"], models)
     assert incident["cause"].endswith(": evidence")
-    assert incident["remedy"] == diagnose_condition(event.condition).command
+    if kind in {ConditionKind.MEMORY_PRESSURE, ConditionKind.CPU_THROTTLED}:
+        assert incident["remedy"] == "exo node drain laptop.local"
+    else:
+        assert incident["remedy"] == diagnose_condition(event.condition).command
     assert "n-b" not in incident["cause"] + incident["advice"]
     [incident] = replay(*SERVING, event, 7, cleared(event))
     assert (incident["status"], incident["recovery_seconds"], incident["remedy"]) == (RECOVERED, 7, None)
