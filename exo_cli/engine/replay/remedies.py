@@ -48,7 +48,7 @@ def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurri
     is_ongoing = incident.end is None
     if not is_ongoing and _may_be_kernel_panic(incident, fold):
         return _suggest_node_logs(incident.node_id, fold, names, _KERNEL_PANIC)
-    may_recur = is_recurring and not incident.is_retired
+    may_recur = is_recurring and not incident.is_retired and not _is_repaired(incident)
     if not (is_ongoing or may_recur):
         return None
     if incident.kind in {"no_quorum", "no_master"}:
@@ -61,6 +61,12 @@ def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurri
         return "exo status"
     step = "first free disk space" if incident.root_cause == "disk" else "run this"
     return Hint(f"exo models pull {quote(incident.model_id)}", f"{step} on {incident.node_id}")
+
+
+def _is_repaired(incident: Incident) -> bool:
+    """Return whether a runner has served without a failure since its first restart after the cluster had given up."""
+    has_failed_since = incident.count_at_retry != incident.count or bool(incident.occurrences)
+    return not has_failed_since and all(outage.status == "recovered" for outage in incident.outages)
 
 
 def _may_be_kernel_panic(incident: Incident, fold: LogFold) -> bool:

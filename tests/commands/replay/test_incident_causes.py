@@ -395,6 +395,15 @@ def test_healed_failures_with_different_causes_are_separate_incidents():
     assert [(each["kind"], each["failure_cause"]) for each in incidents] == [("runner_crashed", c) for c in causes]
 
 
+@pytest.mark.parametrize("n_loops", [1, 2])
+def test_crash_loop_needs_no_remedy_if_the_owners_restart_ended_it(n_loops):
+    failure = report("i-old-1", "Failed", error_message="killed by signal 9")
+    loop = [*[failure, *STOP] * 5, *ready(), 5]
+    [incident] = replay(*SERVING, *loop * n_loops)
+    assert (incident["kind"], incident["status"], incident["count"]) == ("crash_loop", RECOVERED, 5 * n_loops)
+    assert (incident["remedy"] is None) == (n_loops == 1)
+
+
 def test_restarts_that_healed_are_not_called_useless():
     [incident] = replay(*SERVING, *heal_from("stall") * 3)
     assert (incident["kind"], incident["status"]) == ("crash_loop", RECOVERED)

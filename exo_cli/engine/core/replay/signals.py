@@ -40,7 +40,7 @@ from exo_cli.engine.core.lib.units import format_elapsed
 from exo_cli.engine.core.links import diagnose_link, find_blocked_hop
 from exo_cli.engine.core.placement.command_line import format_place_command
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
-from exo_cli.engine.core.runners import SERVING, RunnerFailed
+from exo_cli.engine.core.runners import SERVING, RunnerFailed, RunnerShutdown
 from exo_cli.engine.core.scheduler.model_specs import restore_command, without_node_constraints
 from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, TaskStatus, TextEmbedding, TextGeneration
@@ -67,6 +67,7 @@ SignalKind = Literal[
     "instance_created",
     "instance_ready",
     "instance_down",
+    "instance_retried",
     "instance_deleted",
     "instance_lost",
     "placement_pending",
@@ -319,8 +320,12 @@ def _list_active_requests(state: State, instance_id: str) -> tuple[str, ...]:
 
 
 def _on_runner_status(state: State, event: RunnerStatusUpdated) -> Signal | None:
-    """Signal a runner's failure, or the status change that makes its instance start or stop serving."""
+    """Signal a runner's failure, a retry after the last one, or a change in whether its instance serves."""
     status = event.runner_status
+    if type(status) is RunnerShutdown:
+        for instance_id, failures in state.failures.items():
+            if failures.terminal and failures.runner_id == event.runner_id:  # The cluster does not retry this itself.
+                return Signal("instance_retried", instance_id=instance_id)
     previous = state.runners.get(event.runner_id)
     was_serving = previous is not None and previous.status.type in SERVING
     is_now_serving = status.type in SERVING

@@ -194,6 +194,7 @@ class Incident:
         logged: The latest record that reported the fault. `start` may be that of an earlier symptom.
         latency_seconds: How long before `logged` the fault may have begun.
         count: How often the fault occurred, first at `first_start` if that is before `start`.
+        count_at_retry: The `count` when an instance was first restarted after a terminal failure.
         note: An effect other than an outage.
         peer_id: The node at the other end of a connection, or the new master.
         witness_id: The master that logged a node's loss or restart, and so was running then.
@@ -219,6 +220,7 @@ class Incident:
     cleared: Position | None = None
     remedy: str = ""
     count: int = 1
+    count_at_retry: int | None = None
     note: str = ""
     peer_id: str = ""
     witness_id: str = ""

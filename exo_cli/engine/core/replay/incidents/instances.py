@@ -243,6 +243,13 @@ def on_runner_failed(history: FaultHistory, signal: Signal, now: Position) -> No
     history.open_outage(incident, signal.instance_id, instance)
 
 
+def on_instance_retried(history: FaultHistory, signal: Signal, _now: Position) -> None:
+    """Note how often an instance had failed when it was first restarted after the cluster had given up on it."""
+    for incident, _ in history.list_open_outages(signal.instance_id):
+        if incident.kind in RUNNER_KINDS and incident.count_at_retry is None:
+            incident.count_at_retry = incident.count
+
+
 def _is_duplicate(failure: Signal, continued_incident: Incident | None) -> bool:
     """Return whether `continued_incident` already covers a runner's failure, so that the report adds nothing."""
     was_already_reported = failure.is_repeat  # By another rank, or before a snapshot.
