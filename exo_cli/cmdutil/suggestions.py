@@ -27,7 +27,8 @@ _FOREIGN_COMMANDS = {
     "get": ("exo status",),
     "get events": ("exo events",),
     "instances": ("exo ps",),
-    "kill|unload|models unload|models stop": ("exo delete {MODEL}",),
+    "kill|unload|models unload|models stop": ("exo stop {MODEL}",),
+    "undo|rollout undo": ("exo apply --undo",),
     "load|models load": ("exo place {MODEL}",),
     "logs": ("exo runners logs {MODEL}", Hint("exo node logs", "for saved conversations, use exo history")),
     "prune|models prune|system prune|system df|df|du": (

@@ -2,9 +2,10 @@
 
 import textwrap
 import time
-from typing import Annotated, cast
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
 from exo_cli.api import (
     Client,
@@ -13,21 +14,22 @@ from exo_cli.api import (
     Host,
     OutputOption,
     UsageError,
+    normalize_model_name,
 )
 from exo_cli.cmdutil.adopted_tables import ADOPTED_KEY_TYPES
 from exo_cli.cmdutil.placement_file import (
     CHANGE,
     FILE_OPTION,
     FILE_OPTIONS,
+    PlacementFile,
     PruneOption,
     load_placement_file,
     print_notes,
     submit_file,
 )
+from exo_cli.cmdutil.rollouts import wait_for_rollouts
 from exo_cli.cmdutil.watch_option import TimeoutOption
-from exo_cli.engine.client.watch_client import ReconnectingClient
-from exo_cli.engine.core.errors import WaitTimeoutError
-from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
@@ -42,6 +44,7 @@ concurrent runs converge on it.
 The file is TOML with one table per model, such as [models.smollm2]. Its keys are replicas (default 1), unloaded (how
 many of them wait for a request) and these exo place options:
 {textwrap.fill(", ".join(FILE_OPTIONS), 120, break_on_hyphens=False)}.
+An omitted key has its default.
 
 A table [[adopted]] has the arguments of exo adopt: {", ".join(ADOPTED_KEY_TYPES)}.
 --export prints the cluster as such a file, without keys.
@@ -50,10 +53,11 @@ The whole file is planned first. If it does not fit, nothing changes and the exi
 Otherwise the cluster rolls it out by itself, and this command only watches. An old instance is drained once the new
 ones are ready, or earlier if one of them needs its memory. A warning says if that leaves a model without a replica.
 
-If the new version cannot load, the cluster goes back to the old one and the exit code is 7. It is 11 if another file
-has replaced this one meanwhile. The cluster also goes back if the version crashes three times before its first answer.
+If the new version cannot load, the cluster runs the old one and the exit code is 7. It is 11 if another file has
+replaced this one meanwhile.
 
-The cluster keeps the last ten revisions of each model. --history lists them, and --undo goes back.
+The cluster keeps the last ten revisions of each model, which --history lists. --undo takes back the last apply, place
+or delete, or with MODEL, that model's last change.
 """
 _REVISION = views.Kind(
     "ModelRevision",
@@ -71,17 +75,27 @@ _REVISION = views.Kind(
 )
 
 
-@app.command(help=_HELP)
+class _ApplyCommand(TyperCommand):
+    """Reads `--undo=MODEL` as `--undo MODEL`, because an option cannot have an optional value."""
+
+    def make_context(self, info_name: str | None, args: list[str], *rest: Any, **extra: Any) -> Any:
+        words = [word for arg in args for word in (arg.split("=", 1) if arg.startswith("--undo=") else [arg])]
+        return super().make_context(info_name, words, *rest, **extra)
+
+
+@app.command(help=_HELP, cls=_ApplyCommand)
 def apply(
     ctx: typer.Context,
+    models: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="MODEL", help="With --undo or --history, only these models.", show_default="all"),
+    ] = None,
     file: Annotated[str | None, FILE_OPTION] = None,
     export: Annotated[bool, typer.Option("--export", help="Print the cluster as a placement file instead.")] = False,
     history: Annotated[bool, typer.Option("--history", help="List the revisions of each model instead.")] = False,
-    undo: Annotated[
-        str | None, typer.Option(metavar="MODEL", help="Go back to a model's previous revision instead.")
-    ] = None,
+    undo: Annotated[bool, typer.Option("--undo", help="Take back the last change instead.")] = False,
     to_revision: Annotated[
-        int | None, typer.Option(metavar="N", min=1, help="With --undo, go back to this one.")
+        int | None, typer.Option(metavar="N", min=1, help="With --undo MODEL, go back to this revision.")
     ] = None,
     prune: PruneOption = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the changes without applying them.")] = False,
@@ -92,32 +106,52 @@ def apply(
 ) -> None:
     """Apply a placement file to the cluster."""
     host = Host.of(ctx)
-    modes = {"--export": export, "--history": history, "--undo": undo is not None, "--file": file is not None}
+    modes = {"--export": export, "--history": history, "--undo": undo, "--file": file is not None}
+    names = _parse_models(models or [], may_have=undo or history)
     _check_modes([flag for flag, is_given in modes.items() if is_given], prune=prune, dry_run=dry_run)
-    if to_revision is not None and undo is None:
-        raise UsageError("--to-revision needs --undo", f"exo apply --undo MODEL --to-revision {to_revision}")
+    if to_revision is not None and not (undo and len(names) == 1):
+        raise UsageError(
+            "--to-revision needs --undo with one model", f"exo apply --undo MODEL --to-revision {to_revision}"
+        )
     if history or export:
-        _print_declarations(host, as_file=export, has_format=output is not None)
+        _print_declarations(host, names, as_file=export, has_format=output is not None)
         return
     wanted = None if file is None else load_placement_file(file)
     with host.connect_as_owner() as client:
         if wanted is None:
-            applied = _go_back(host, client, undo or "", to_revision, dry_run=dry_run)
+            applied = _go_back(host, client, names, to_revision, dry_run=dry_run)
         else:
             if not dry_run:
                 host.keep_node(client, rpc.apply(models=wanted.models, prune=prune, dry_run=True))
             applied = submit_file(host, client, wanted, prune=prune, dry_run=dry_run)
-        if not dry_run and not host.prints_items:
-            _print_changes(host, applied["items"])
-        if wait and not dry_run and applied["rollouts"]:
-            is_redeclared = _watch_rollouts(host, client, applied, timeout)
-            if is_redeclared and wanted:
-                _require_no_changes(client, wanted.models)
+        if not dry_run:
+            _report_changes(host, client, applied, wanted, timeout, wait=wait)
     if dry_run or host.prints_items:
         host.show_list(CHANGE, {"items": applied["items"]})
 
 
-def _print_declarations(host: Host, *, as_file: bool, has_format: bool) -> None:
+def _parse_models(args: list[str], *, may_have: bool) -> list[str]:
+    """Return the distinct models that the arguments name. Raises UsageError."""
+    if args and not may_have:
+        raise UsageError(f"unexpected argument {args[0]!a}", f"exo apply -f {quote(args[0])}")
+    if "" in args:  # A script's empty variable must not stand for every model.
+        raise UsageError("MODEL is empty", "exo apply --history")
+    return list(dict.fromkeys(map(normalize_model_name, args)))
+
+
+def _report_changes(
+    host: Host, client: Client, applied: rpc.Applied, file: PlacementFile | None, timeout: float | None, *, wait: bool
+) -> None:
+    """Print the changes and wait for them. The deletions come last, because a failed rollout does not make them."""
+    _print_changes(host, [change for change in applied["items"] if change["action"] != "deleted"])
+    if wait and applied["rollouts"]:
+        is_redeclared = _watch_rollouts(host, client, applied, timeout)
+        if is_redeclared and file:
+            _require_no_changes(client, file.models)
+    _print_changes(host, [change for change in applied["items"] if change["action"] == "deleted"])
+
+
+def _print_declarations(host: Host, names: list[str], *, as_file: bool, has_format: bool) -> None:
     """Print the models' revisions, or the current ones as a placement file."""
     if as_file and has_format:
         raise UsageError("--export prints only TOML", "exo apply --export")
@@ -125,13 +159,15 @@ def _print_declarations(host: Host, *, as_file: bool, has_format: bool) -> None:
         if as_file:
             host.console.data(client.call(rpc.placement_file())["text"])
         else:
-            host.show_list(_REVISION, client.call(rpc.revisions()))
+            replies = [client.call(rpc.revisions(model=name)) for name in names] or [client.call(rpc.revisions())]
+            items = [item for reply in replies for item in reply["items"]]
+            host.show_list(_REVISION, {**replies[-1], "items": items})
 
 
-def _go_back(host: Host, client: Client, model: str, revision: int | None, *, dry_run: bool) -> rpc.Applied:
+def _go_back(host: Host, client: Client, models: list[str], revision: int | None, *, dry_run: bool) -> rpc.Applied:
     if not dry_run:
-        host.keep_node(client, rpc.apply(undo=model, to_revision=revision, dry_run=True))
-    request = rpc.apply(undo=model, to_revision=revision, dry_run=dry_run, **host.command_metadata())
+        host.keep_node(client, rpc.apply(undo=models, to_revision=revision, dry_run=True))
+    request = rpc.apply(undo=models, to_revision=revision, dry_run=dry_run, **host.command_metadata())
     applied = host.follow(client.stream(request))
     print_notes(host, applied)
     return applied
@@ -151,6 +187,8 @@ def _check_modes(flags: list[str], *, prune: bool, dry_run: bool) -> None:
 
 
 def _print_changes(host: Host, changes: list[rpc.Change]) -> None:
+    if host.prints_items:
+        return
     for change in changes:
         name = sanitize(change["instance_id"] or "-")  # An unloaded model has none.
         if host.format is Format.NAME:
@@ -163,19 +201,8 @@ def _print_changes(host: Host, changes: list[rpc.Change]) -> None:
 def _watch_rollouts(host: Host, client: Client, applied: rpc.Applied, timeout_seconds: float | None) -> bool:
     """Wait until the rollouts have finished and the old runners have exited. Return whether one was declared anew."""
     started_at = time.monotonic()
-    params: rpc.WaitParams = {
-        "targets": [f"rollout/{rollout['model']}" for rollout in applied["rollouts"]],
-        "timeout_seconds": timeout_seconds,
-        "per_node": host.console.shows_bars,
-    }
-    host.interrupt_message = "interrupted; the rollout continues (exo status shows its progress)"
-    try:
-        reply = host.follow(ReconnectingClient(client, host.console.info).stream(rpc.wait(**params)))
-    except WaitTimeoutError as error:
-        error.hints = (Hint("exo status", "the rollout continues"),)
-        raise
+    finished = wait_for_rollouts(host, client, (each["model"] for each in applied["rollouts"]), timeout_seconds)
     declaration_ids = {rollout["declaration_id"] for rollout in applied["rollouts"]}
-    finished = cast("list[rpc.Rollout]", reply["items"])
     if any(rollout["declaration_id"] not in declaration_ids for rollout in finished):
         return True  # The other declaration may have kept what this one was to delete.
     for instance_id in (str(change["instance_id"]) for change in applied["items"] if change["action"] == "deleted"):

@@ -1,6 +1,5 @@
 """`exo place`: place a model on the cluster and wait until every runner is ready."""
 
-import contextlib
 from collections.abc import Collection, Mapping, Sequence
 from typing import Annotated, Any, cast
 
@@ -8,6 +7,7 @@ import typer
 
 from exo_cli.api import (
     BadDataError,
+    BadStateError,
     EndpointOption,
     ExitCode,
     Host,
@@ -18,12 +18,13 @@ from exo_cli.api import (
     normalize_model_name,
 )
 from exo_cli.cmdutil.option_flags import parse_option_flags
+from exo_cli.cmdutil.rollouts import wait_for_rollouts
 from exo_cli.cmdutil.watch_option import TimeoutOption
 from exo_cli.config.flag_parameters import with_option_flags
 from exo_cli.config.input_files import load_json
 from exo_cli.config.settings import implicit_options
 from exo_cli.engine.client import Client
-from exo_cli.engine.core.errors import ExoError, InfeasibleError
+from exo_cli.engine.core.errors import InfeasibleError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.engine.core.protocol import rpc
@@ -142,13 +143,15 @@ def place(
 ) -> None:
     """Place a model on the cluster and wait until it is ready.
 
-    Prints the instance ID. A matching instance is reused unless --new is set. If the model does not fit, the error
-    shows the memory required and the closest feasible alternative.
+    Prints the instance ID. For a model that is already placed, the options that you give change and the others stay.
+    Only --new adds a replica. If the model does not fit, nothing changes, and the error shows the closest alternative.
 
     On a machine outside a cluster, this starts the node if necessary, and keeps it running.
     """
     host = Host.of(ctx)
     params = build_place_params(model, plan, flags | {"dry_run": dry_run, "every": every}, implicit_options(ctx))
+    if not plan:
+        params = _mark_typed_options(params, flags, implicit_options(ctx))
     with host.connect_as_owner() as client:
         if not plan and (configured_keys := chat_options.list_configured_keys(ctx)):
             preset = find_preset(host, str(params["model"]), client)
@@ -169,12 +172,15 @@ def place(
                 raise
             params["overcommit"] = True
             reply = host.send_place(client, rpc.place(**params, **host.command_metadata()))
-        is_no_reschedule_ignored = not flags["reschedule"] and reply["item"].get("reschedule")
-        if is_no_reschedule_ignored:
-            host.console.info("warning: --no-reschedule does not change an existing placement; delete it first")
         _report_and_wait(host, client, reply, timeout, wait=wait)
-        if wait and not params.get("new"):  # With --new, the user expects several instances.
-            _report_other_instances(host, client, str(params["model"]), reply["item"])
+
+
+def _mark_typed_options(params: JsonObject, flags: JsonObject, implicit: Collection[str]) -> JsonObject:
+    """Add the options that were typed with their default values, and name those that come from the config."""
+    typed = {key: flags[key] for key, option in _OPTIONS.items() if key not in implicit and option.default is not None}
+    typed_keys = {"nodes"} if "layers" in params and "layers" not in implicit else set()  # Layers name their nodes.
+    configured = [key for key in params if key in _OPTIONS and key in implicit and key not in typed_keys]
+    return typed | params | ({"defaults": configured} if configured else {})
 
 
 def _show_candidates(host: Host, reply: rpc.Placement, candidates: Sequence[rpc.PlanOption]) -> None:
@@ -200,29 +206,32 @@ def _show_chosen_plan(host: Host, reply: rpc.Placement) -> None:
 def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: float | None, *, wait: bool) -> None:
     """Report a placement. With `wait`, wait until its instance is ready, and update `reply` with that instance."""
     instance = reply["item"]
-    if not host.prints_items:  # Text output prints the instance ID before the wait.
+    awaits_rollout = wait and "replaced" in instance
+    if not host.prints_items and not awaits_rollout:  # Text output prints the instance ID before the wait.
         host.show_field(views.INSTANCE, reply, "instance_id")
     _print_warnings(host, instance)
     host.console.step(views.format_placement(host.with_names(instance)))
     _print_pools(host, instance)
-    if instance.get("pending_reason"):
-        host.console.info(f"to place it with other options, first run: exo delete {instance['instance_id']}")
-    if wait and instance.get("status") != "ready":
+    if awaits_rollout:
+        reply["item"] = _wait_for_successor(host, client, instance, timeout)
+        if not host.prints_items:
+            host.show_field(views.INSTANCE, reply, "instance_id")
+    elif wait and instance.get("status") != "ready":
         reply["item"] = host.wait_until_ready(client, instance, timeout)
     if host.prints_items:  # A format such as JSON prints the whole reply after the wait.
         host.show_item(views.INSTANCE, reply)
 
 
-def _report_other_instances(host: Host, client: Client, model: str, item: rpc.Instance) -> None:
-    """If the instance was just created, warn that older ones with other options also serve the model's requests."""
-    if item.get("changed") != "created":
-        return
-    # The model is placed, so a failure of this query must not fail the command.
-    with contextlib.suppress(ExoError):
-        instance_ids = client.call(rpc.instances(model=model)).get("matches", [])
-        if other_ids := " ".join(instance_id for instance_id in instance_ids if instance_id != item["instance_id"]):
-            host.console.note("this model was already placed with other options, and requests may go to any instance")
-            host.console.info(f"to use only the new one, run: exo delete {other_ids}")
+def _wait_for_successor(host: Host, client: Client, planned: rpc.Instance, timeout: float | None) -> rpc.Instance:
+    """Wait until a rollout has replaced the old instances, and return the new one. It may differ from the plan."""
+    if replaced_ids := planned.get("replaced"):
+        host.console.step(f"replacing {', '.join(replaced_ids)}")
+    wait_for_rollouts(host, client, [planned["model"]], timeout)
+    items = [item for item in client.call(rpc.instances())["items"] if item["model"] == planned["model"]]
+    successor = min(items, key=lambda item: item.get("placement_id") != planned["instance_id"], default=None)
+    if successor is None:
+        raise BadStateError(f"{planned['model']} was unloaded or deleted meanwhile", "exo apply --history")
+    return {**planned, **successor}
 
 
 def _print_pools(host: Host, item: rpc.Instance) -> None:

@@ -102,6 +102,8 @@ def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:
     if cordoned := item.get("cordoned_hosts"):
         yield "cordoned", ", ".join(cordoned)
     yield "instances", _format_state_counts(item.get("instances"), item.get("instance_states"))
+    if unloaded := item.get("unloaded"):
+        yield "unloaded", views.format_cell(", ".join(map(shorten_model_name, unloaded)))
     yield from _deviation_rows(item)
     yield "chats", views.format_cell(item.get("chats"))
     downloads = item.get("downloads") or []

@@ -156,7 +156,7 @@ EXAMPLES = {
         "Preview a split across two machines": "exo place llama3.3-70b --min-nodes 2 --dry-run",
     },
     "delete": {
-        "Unload a model and keep its files": "exo delete qwen3-4b",
+        "Forget a model's options and keep its files": "exo delete qwen3-4b",
         "Delete one of several replicas by ID prefix": "exo delete i-7b2e",
     },
     "runners": {

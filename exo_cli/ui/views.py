@@ -383,6 +383,17 @@ def format_node_exit(temporary: rpc.TemporaryNode) -> str:
     return f"exits {format_elapsed(temporary['idle_timeout_seconds'])} after its last command"
 
 
+def is_adopted(item: rpc.Instance) -> bool:
+    """Return whether another server runs an instance."""
+    return item.get("engine", "").startswith("adopted:")
+
+
+def list_unloadable(reply: rpc.InstanceList) -> list[rpc.Instance]:
+    """Return the instances that `exo stop` can unload, and the replicas that are about to be loaded."""
+    unplaced = [item for item in reply.get("unloaded", ()) if item.get("status") == "unplaced"]
+    return [*(item for item in reply["items"] if not is_adopted(item)), *unplaced]
+
+
 def format_placement(item: rpc.Instance) -> str:
     """Format an instance's nodes and context length: `smollm2: on n-a, 8192 tokens of context`."""
     model = format_cell(item.get("model"))

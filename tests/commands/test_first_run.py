@@ -144,7 +144,7 @@ class Household:
             self.monkeypatch.setattr("platform.machine", lambda is_mac=is_mac: "arm64" if is_mac else "x86_64")
             for module in (installer, llama_releases):
                 self.monkeypatch.setattr(module, "sys", SimpleNamespace(platform="darwin" if is_mac else "linux"))
-            if argv[0] == "stop":
+            if argv[0] in ("stop", "delete"):
                 self.restart()
             elif argv[0] not in ("node", "ps", "runners", "replay"):
                 result = self.exo(*argv)

@@ -69,7 +69,7 @@ def test_stop_all_needs_the_consent_of_delete_all(exo, node):
     item = {"instance_id": "i-a", "model": "m"}
     reply = reply_with({"item": item})
     node(instances=reply_with({"items": [item]}), delete=reply, wait=reply)
-    assert "hint: exo delete --all --yes" in exo("stop", "--all").err
+    assert "hint: exo stop --all --yes" in exo("stop", "--all").err
     assert exo("stop", "--all", "--yes").out == "deleted i-a\n"
 
 

@@ -86,16 +86,13 @@ def test_place_supports_json_and_name_output(exo, node):
     assert exo("place", "smollm2", "-o", "name").out == "instance/i-abc\n"
 
 
-@pytest.mark.parametrize(
-    ("matches", "flags", "is_reported"),
-    [(["i-old", "i-abc"], [], True), (["i-old", "i-abc"], ["--new"], False), (["i-abc"], [], False)],
-)
-def test_place_names_the_instances_that_share_its_requests(exo, node, matches, flags, is_reported):
-    node(place=PLACED, wait=BECOMES_READY, instances=reply_with({"items": [], "matches": matches}))
-    outcome = exo("place", "smollm2", "--min-nodes", "2", *flags)
-    assert (outcome.code, outcome.out) == (0, "i-abc\n")
-    last_line = "to use only the new one, run: exo delete i-old" if is_reported else "smollm2: ready"
-    assert outcome.err.splitlines()[-1] == last_line
+def test_place_waits_for_the_rollout_and_prints_the_instance_that_it_made(exo, node):
+    planned = {"instance_id": "i-plan", "model": "m", "status": "planned", "changed": "created", "replaced": ["i-old"]}
+    successor = {"instance_id": "i-bridge", "model": "m", "status": "ready"}
+    replies = {"place": {"item": planned}, "wait": {"items": []}, "instances": {"items": [successor]}}
+    node(**{method: reply_with(reply) for method, reply in replies.items()})
+    assert exo("place", "m", "--context", "4k").out == "i-bridge\n"
+    assert exo("place", "m", "--context", "4k", "--no-wait").out == "i-plan\n"
 
 
 def test_place_does_not_wait_for_ready_instance(exo, node):

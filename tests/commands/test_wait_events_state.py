@@ -214,9 +214,14 @@ def test_state_at_replays_local_log(exo):
 
 def test_delete_all_requires_confirmation(exo, node):
     items = [{"instance_id": "i-a", "model": "m"}, {"instance_id": "i-b", "model": "n"}]
+
+    def delete_by_model(params):
+        return {"item": next(item for item in items if item["model"] == params["instance_id"])}
+        yield {}
+
     fake_node = node(
         instances=reply_with({"items": items}),
-        delete=_handle_delete,
+        delete=delete_by_model,
         wait=reply_with_events(outcome={"item": {}}),
     )
     outcome = exo("delete", "--all")

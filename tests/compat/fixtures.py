@@ -26,9 +26,13 @@ DROPPED_FIELD = re.compile(
     r"|\.placement\.(min_nodes|nodes|node_names|layers|reschedule|is_auto|is_saved)\b"
     r"|^(state)?\.((pending|saved|ended)_placements|declarations)\b"
 )
-"""The fields that the upgrade to format 10 drops. Data of that format keeps every field."""
+"""The fields that the upgrade to format 10 drops."""
 PLUGIN_ENVIRONMENT = {"PYTHONPATH": str(Path(__file__).with_name("plugin"))}
 EXO = Path(sys.executable).with_name("exo")
+
+
+FORMAT_10_FIELD = re.compile(r"\.is_abandoned$|^\.declarations\.[^\[]+\.revision\.specs$")
+"""What a state of format 10 does not keep: a flag that nothing reads, and the current specs, which it left empty."""
 
 
 def read_fixture_bytes(name, release):

@@ -7,6 +7,7 @@ import os
 import shutil
 import tomllib
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from http.client import HTTPConnection
 from operator import itemgetter
 
@@ -144,7 +145,8 @@ def test_rollouts_stay_stopped_or_in_progress(alpha, release):
 def test_history_keeps_its_revisions(cluster):
     for home in cluster:
         items = home.exo("apply", "--history", "-o", "json").ok().items
-        assert_keeps_values(items, RELEASED[V0_9]["history"]["items"], dropped=None)
+        by_model = partial(sorted, key=itemgetter("model"))
+        assert_keeps_values(by_model(items), by_model(RELEASED[V0_9]["history"]["items"]), dropped=None)
 
 
 def test_unloaded_models_keep_their_options(alpha, release):

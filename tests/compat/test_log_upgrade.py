@@ -7,7 +7,7 @@ import pytest
 
 from exo_cli.engine.core.protocol.log_format import LOG_FORMAT_VERSION
 from exo_cli.engine.node.bootstrap import open_log
-from tests.compat.fixtures import V0_9, assert_keeps_values, read_fixture, run_exo_json
+from tests.compat.fixtures import FORMAT_10_FIELD, V0_9, assert_keeps_values, read_fixture, run_exo_json
 
 REPLAYS = read_fixture("replays.json.zst", V0_9)
 
@@ -18,5 +18,5 @@ def test_node_continues_from_the_released_state(tmp_path, name):
     log, state = open_log(data / "log", (data / "node-id").read_text().strip(), fsync=False)
     with closing(log):
         assert log.header.format == LOG_FORMAT_VERSION
-    assert_keeps_values(state.dump(), REPLAYS[name]["replay"]["state"], dropped=None)
+    assert_keeps_values(state.dump(), REPLAYS[name]["replay"]["state"], dropped=FORMAT_10_FIELD)
     assert run_exo_json("replay", data / "log", "--strict")["item"]["state_hash"] == state.hash()

@@ -72,7 +72,8 @@ def read_node_id(folder):
 def test_unchanged_file_shows_no_difference(tmp_path, name):
     text = unpack(name, tmp_path)
     owner = open_as_owner(tmp_path)
-    assert owner.diff(text).keys() <= IDLE_MODELS
+    differences = {why for model, why in owner.diff(text).items() if model not in IDLE_MODELS}
+    assert differences == ({"reschedule false -> true"} if name == "0.1-0.8-0.9" else set())  # See the next test.
     assert owner.diff(owner.export()) == {}
 
 

@@ -10,7 +10,15 @@ import pytest
 from exo_cli.engine.core.desired_state import find_replica, iter_replicas
 from exo_cli.engine.core.protocol.upgrade import complete_state
 from exo_cli.engine.core.state import load
-from tests.compat.fixtures import V0_8, V0_9, assert_keeps_values, read_fixture, read_fixture_bytes, run_exo_json
+from tests.compat.fixtures import (
+    FORMAT_10_FIELD,
+    V0_8,
+    V0_9,
+    assert_keeps_values,
+    read_fixture,
+    read_fixture_bytes,
+    run_exo_json,
+)
 
 REPLAYS = read_fixture("replays.json.zst", V0_8) | read_fixture("replays.json.zst", V0_9)
 PROSE_KEYS = {"cause", "consequences", "effect", "pattern", "why", "next", "look", "remedy", "advice"}
@@ -99,7 +107,7 @@ def test_log_keeps_its_records_incidents_and_findings(log):
     assert_same_entries(item["findings"], check["findings"])
     assert describe_instances(item["state"]) == describe_instances(released["state"])
     if log.startswith(V0_9.name):
-        assert_keeps_values(item["state"], released["state"], dropped=None)
+        assert_keeps_values(item["state"], released["state"], dropped=FORMAT_10_FIELD)
     else:
         assert_keeps_values(item["state"], released["state"])
         assert_keeps_placements(item["state"], released["state"])
@@ -119,7 +127,7 @@ def test_records_and_snapshot_give_the_released_instances(log, moment):
 def test_records_and_snapshot_give_the_whole_released_state(log, moment):
     folded, snapshot = replay_moment(log, moment)
     assert load(folded).hash() == load(snapshot).hash()
-    assert_keeps_values(folded, moment["state"], dropped=None)
+    assert_keeps_values(folded, moment["state"], dropped=FORMAT_10_FIELD)
 
 
 @pytest.mark.parametrize("release", [V0_8, V0_9], ids=lambda path: path.name)

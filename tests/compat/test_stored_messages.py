@@ -14,7 +14,14 @@ from exo_cli.engine.core.protocol.secret import parse_secret
 from exo_cli.engine.core.protocol.upgrade import upgrade
 from exo_cli.engine.net.pake import SessionKey
 from exo_cli.engine.system.home.known_peers import KnownPeers
-from tests.compat.fixtures import RELEASES, V0_9, assert_keeps_values, assert_superset, read_fixture_bytes
+from tests.compat.fixtures import (
+    FORMAT_10_FIELD,
+    RELEASES,
+    V0_9,
+    assert_keeps_values,
+    assert_superset,
+    read_fixture_bytes,
+)
 
 MESSAGE_TYPES = {
     "vote-file": Vote,
@@ -51,7 +58,7 @@ def test_events_keep_their_values_through_any_number_of_upgrades():
 def test_records_of_format_10_keep_every_value():
     for line in read_fixture_bytes("messages/records.jsonl.zst", V0_9).splitlines():
         rewritten = encode_record(decode_line(line, 10))
-        assert_keeps_values(json.loads(rewritten)["event"], json.loads(line)["event"], dropped=None)
+        assert_keeps_values(json.loads(rewritten)["event"], json.loads(line)["event"], dropped=FORMAT_10_FIELD)
 
 
 def test_derived_keys_and_names():

@@ -82,7 +82,7 @@ def test_adapter_is_a_model_of_its_own_and_survives_a_lost_node(desktop, new_hom
     assert item["nodes"] == [laptop.show()["node_id"]]
     assert desktop.exo("place", base).ok().out.strip() == plain["instance_id"]
     assert desktop.exo("place", "tuned").ok().out.strip() == item["instance_id"]
-    desktop.exo("diff", "-f", "-", stdin=f'[models."{base}"]\nadapter = "tuned"\n').ok()
+    desktop.exo("diff", "-f", "-", stdin=f'[models."{base}"]\nadapter = "tuned"\nnodes = "laptop,desktop"').ok()
     tuned_logprob = first_logprob(desktop, "tuned")
     assert abs(tuned_logprob - plain_logprob) > 0.01
     assert first_logprob(laptop, "base") == pytest.approx(plain_logprob, abs=5e-4)

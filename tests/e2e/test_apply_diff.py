@@ -131,6 +131,7 @@ def test_rollout_survives_repeats_and_interrupts_and_stops_at_a_version_that_can
     assert "the rollout of m is in progress" in lap.exo("status").ok().out
     lap.exo("wait", "m", "--timeout", 0).failed(8)
 
+    desk.exo("apply", "--undo").ok()
     broken = format_file("on load raise tensor 7 is missing")
     for _ in range(2):
         desk.exo("apply", "-f", "-", stdin=broken, seconds=120).failed(7, "has stopped", "tensor 7 is missing")

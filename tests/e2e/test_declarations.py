@@ -3,13 +3,18 @@
 import json
 import tomllib
 import urllib.request
+from operator import itemgetter
+from random import Random
 
 import pytest
 
 from tests.e2e.cluster import wait_until
+from tests.support.declaration_model import MODELS, DeclarationModel
+from tests.support.placement_files import format_models, read_tables
 
 pytestmark = pytest.mark.long
 BROKEN = "on load raise tensor 7 is missing"
+_VALUES = {"context": [128, 256, 512], "keep-alive": ["5s", "1h"], "pin": [True]}
 TWO_REPLICAS = "[models.{}]\nreplicas = 2\ncontext = '2k'\n"
 
 
@@ -24,7 +29,7 @@ def node(new_home, script):
 def home(node):
     """The shared node, without models. Revisions outlive a deletion, so each test names its own model."""
     yield node
-    apply(node, "[models]", "--prune", "--no-wait").ok()
+    node.exo("delete", "--all", "--yes").ok()
 
 
 @pytest.fixture(scope="module")
@@ -80,11 +85,12 @@ def test_version_that_cannot_load_is_reverted_although_the_model_was_unloaded(ho
     assert export(home) == {"idle": declared | {"unloaded": 2}}
 
     with home.fast_forward():
-        apply(home, version("idle", BROKEN)).failed(7, "tensor 7 is missing", "reverted to revision 1")
+        apply(home, version("idle", BROKEN)).failed(7, "tensor 7 is missing", "revision 1 runs instead")
     assert chat(home, "idle") == "old"
+    assert export(home)["idle"]["engine"] != declared["engine"]  # The owner's text stays.
+    home.exo("status", "--check").failed(7, "tensor 7 is missing", "revision 1 runs instead")
+    home.exo("apply", "--undo").ok()
     assert export(home)["idle"] | {"unloaded": 0} == declared | {"unloaded": 0}
-    home.exo("status", "--check").failed(7, "tensor 7 is missing", "reverted to revision 1")
-    apply(home, good).ok()
     wait_until(lambda: home.exo("status", "--check").code == 0, "a healthy cluster")
 
 
@@ -99,36 +105,125 @@ def test_crash_during_a_rollout_loses_no_request_and_no_replica(home, version, t
     assert sorted(item["instance_id"] for item in changes if item["action"] == "unchanged") == old_ids
 
 
-def test_version_that_crashes_on_each_request_is_reverted(home, version):
-    good = version("aborts", "token old") + "replicas = 1"
-    apply(home, good).ok()
-    apply(home, version("aborts", "abort")).ok()
-    home.exo("chat", "-m", "aborts", "hi").failed(7, "SIGABRT")
-    home.exo("chat", "-m", "aborts", "hi")  # This causes the third crash.
-    assert chat(home, "aborts") == "old"
-    assert export(home) == tomllib.loads(good)["models"]
-    home.exo("status", "--check").failed(7, "crashed 3 times before its first answer", "reverted to revision 1")
-    assert list_revisions(home, "aborts") == [
-        ("apply", None, "superseded"), ("apply", None, "reverted"), ("revert", 1, "current")
-    ]  # fmt: skip
+@pytest.mark.parametrize(("model", "fault", "message"), [("aborts", "abort", "SIGABRT"), ("raises", "raise no", "no")])
+def test_version_that_fails_each_request_is_marked(home, version, model, fault, message):
+    apply(home, version(model, "token old")).ok()
+    bad = version(model, fault) + "replicas = 1"
+    apply(home, bad).ok()
+    home.exo("chat", "-m", model, "hi").failed(7, message)
+    for _ in range(2):
+        home.exo("chat", "-m", model, "hi")
+    wait_until(lambda: list_revisions(home, model)[-1][2] == "reverted", "the mark")
+    home.exo("wait", model).failed(7, "failed 3 times before its first answer", "revision 1 runs instead")
+    assert chat(home, model) == "old"
+    assert export(home) == tomllib.loads(bad)["models"]
+    assert list_revisions(home, model) == [("apply", None, "current"), ("apply", None, "reverted")]
+    assert f"revision 2 of {model}" in home.exo("replay").ok().out
+    apply(home, bad).ok()  # This tries it again.
+    assert list_revisions(home, model) == [("apply", None, "superseded"), ("apply", None, "current")]
+
+
+def test_kills_from_outside_mark_nothing(home, version):
+    apply(home, version("killed", "token old")).ok()
+    apply(home, version("killed", "token new") + "replicas = 3").ok()
+    for process in home.runner_processes():
+        process.kill()
+    wait_until(lambda: len(home.events("RecoveryDecided")) >= 3, "three failures")
+    assert chat(home, "killed") == "new"
+    assert list_revisions(home, "killed")[-1] == ("apply", None, "current")
 
 
 def test_undo_returns_to_an_earlier_revision(home):
     for context in ("1k", "2k", "32k"):
         apply(home, f"[models.undone]\ncontext = '{context}'\nunloaded = 1").ok()
-    assert "context 2048 -> 32768" in home.exo("apply", "--history").ok().out
+    assert "context 2048 -> 32768" in home.exo("apply", "--history", "undone").ok().out
     home.exo("apply", "--undo", "undone", "--dry-run").ok()
     assert export(home)["undone"]["context"] == 32_768
-    assert [item["action"] for item in home.exo("apply", "--undo", "undone", "-o", "json").ok().items] == ["created"]
-    assert list_instances(home, "undone", "context_tokens") == [2048]
-    home.exo("stop", "undone").ok()
+    assert [item["action"] for item in home.exo("apply", "--undo=undone", "-o", "json").ok().items] == ["changed"]
+    assert export(home)["undone"].items() >= {"context": 2048, "unloaded": 1}.items()
+    home.exo("delete", "undone").ok()
     home.exo("apply", "--undo", "undone", "--to-revision", 1).ok()
-    assert list_instances(home, "undone", "context_tokens") == [1024]
+    assert export(home)["undone"].items() >= {"context": 1024, "unloaded": 1}.items()
     assert list_revisions(home, "undone")[3:] == [
         ("undo", 2, "superseded"), ("delete", None, "superseded"), ("undo", 1, "current")
     ]  # fmt: skip
     home.exo("apply", "--undo", "undone", "--to-revision", 99).failed(3, "undone has no revision 99")
     home.exo("apply", "--undo", "undone", "--to-revision", 0).failed(2, "--to-revision")
+    home.exo("apply", "--undo", "").failed(2, "MODEL is empty")
+
+
+def test_omitted_key_returns_to_its_default(home):
+    apply(home, "[models.back]").ok()
+    default = list_instances(home, "back", "context_tokens")
+    apply(home, "[models.back]\ncontext = 256\npin = true").ok()
+    assert "context 256 -> unset" in home.exo("diff", "-f", "-", stdin="[models.back]").out
+    apply(home, "[models.back]").ok()
+    [item] = home.call("instances")["items"]
+    assert ([item["context_tokens"]], item.get("pin", False)) == (default, False)
+
+
+def test_place_changes_one_option_whatever_is_loaded(home):
+    chat(home, "edited")
+    home.exo("place", "edited", "--context", "2k", "--keep-alive", "1h").ok()
+    assert list_instances(home, "edited", "context_tokens") == [2048]
+    instance_id = home.exo("place", "edited", "--context", "4k").ok().out.strip()
+    assert list_instances(home, "edited", "instance_id") == [instance_id]
+    home.exo("stop").ok()
+    home.exo("place", "edited").ok()
+    assert list_instances(home, "edited", "context_tokens") == [4096]
+    assert export(home)["edited"].items() >= {"replicas": 1, "context": 4096, "keep-alive": "1h"}.items()
+
+
+@pytest.mark.parametrize("stop", [("stop", "stopped"), ("run", "--keepalive", "0", "stopped", "")], ids=itemgetter(0))
+def test_unloaded_model_stays_declared_and_returns_whole(home, stop):
+    table = TWO_REPLICAS.format("stopped")
+    apply(home, table).ok()
+    home.exo(*stop).ok()
+    assert list_instances(home, "stopped") == []
+    assert home.exo("status", "--check", "-o", "json").ok().item["unloaded"] == ["stopped"]
+    home.exo("diff", "-f", "-", stdin=table).ok()
+    home.exo("wait", "stopped").ok()
+    chat(home, "stopped")
+    wait_until(lambda: list_instances(home, "stopped", "context_tokens") == [2048, 2048], "both replicas")
+    assert len(home.exo("delete", "stopped").ok().out.splitlines()) == 2
+    assert export(home) == {}
+
+
+def test_replay_blames_no_revision_that_the_instance_never_ran(home):
+    for context in ("1k", "2k"):
+        home.exo("place", "blamed", "--context", context).ok()
+    home.exo("delete", "blamed").ok()
+    home.exo("place", "blamed").ok()
+    n_decisions = len(home.events("RecoveryDecided"))
+    home.runner_processes()[0].kill()
+    wait_until(lambda: len(home.events("RecoveryDecided")) > n_decisions, "the failure")
+    incidents = home.exo("replay", "-o", "json").ok().item["incidents"]
+    [incident] = [each for each in incidents if each["model_ids"] == ["blamed"]]
+    assert "revision" not in json.dumps(incident)
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
+def test_random_commands_declare_what_the_model_predicts(new_home, script, seed):
+    home, rng, model = new_home(), Random(seed), DeclarationModel()
+    home.start(engine=script("token x"))
+    for _ in range(16):
+        command = name, *arguments = model.draw(rng, _VALUES)
+        match command:
+            case "apply", tables, prune:
+                apply(home, "[models]\n" + format_models(tables), *["--prune"] * prune).ok()
+            case "place", target, options, is_new:
+                flags = [f"--{key}" if value is True else f"--{key}={value}" for key, value in options.items()]
+                home.exo("place", target, *flags, *["--new"] * is_new).ok()
+            case "undo", targets:
+                home.exo("apply", "--undo", *targets).ok()
+            case "delete", targets:
+                home.exo("delete", *targets).ok()
+            case "stop", target:
+                home.exo("stop", target).ok()
+        getattr(model, name)(*arguments)
+        assert read_tables(home.exo("apply", "--export").ok().out) == model.declared, command
+        if rng.random() < 0.3:
+            chat(home, rng.choice(MODELS))
 
 
 def test_undo_of_an_unknown_model_hints_at_a_command_that_works(home):
@@ -140,27 +235,12 @@ def test_prune_stops_if_its_successor_cannot_load(home, version):
     apply(home, version("pruned", "token first")).ok()
     with home.fast_forward():
         apply(home, version("successor", BROKEN), "--prune").failed(7, "tensor 7 is missing")
-    home.exo("wait", "pruned").ok()
     assert chat(home, "pruned") == "first"
-    assert export(home)["pruned"]["replicas"] == 1
+    assert "pruned" not in export(home)
     assert "pruned is in progress" not in home.exo("status").ok().out
-    # An undo skips only reverted revisions. It would otherwise repeat the deletion.
-    assert [status for _, _, status in list_revisions(home, "pruned")] == ["superseded", "reverted", "current"]
-
-
-@pytest.mark.parametrize("client", ["ollama", "launch"])
-def test_longer_context_resizes_one_replica_and_leaves_the_declaration(home, ask_ollama, client):
-    text = TWO_REPLICAS.format(client)
-    apply(home, text).ok()
-    declared = export(home)
-    if client == "ollama":
-        ask_ollama(client, options={"num_ctx": 4096})
-    else:
-        home.exo("launch", "-m", client, "--context", "4k", "--", "true").ok()
-    wait_until(lambda: list_instances(home, client, "context_tokens") == [2048, 4096], "the old instance to end")
-    assert export(home) == declared
-    assert list_revisions(home, client) == [("apply", None, "current")]
-    home.exo("diff", "-f", "-", stdin=text).ok()
+    assert [status for _, _, status in list_revisions(home, "pruned")] == ["current", "reverted"]
+    home.exo("apply", "--undo").ok()
+    assert list(export(home)) == ["pruned"]
 
 
 def test_keep_alive_of_a_client_unloads_but_is_not_declared(home, ask_ollama):
@@ -170,7 +250,7 @@ def test_keep_alive_of_a_client_unloads_but_is_not_declared(home, ask_ollama):
     wait_until_unloaded(home, "kept")
     assert export(home) == {"kept": declared | {"unloaded": 2}}
     ask_ollama("kept")
-    assert export(home) == {"kept": declared | {"unloaded": 1}}
+    assert export(home) == {"kept": declared}
 
 
 def test_drain_waits_for_a_rollout_and_replicas_wait_for_their_machine(new_home, script, version):

@@ -33,7 +33,8 @@ def test_draft_model_is_validated_reserved_and_loaded_on_a_peer(new_home, tmp_pa
     assert "100% of" in home.exo("chat", "-m", "fast", "--max-tokens", 8, "--seed", 1, "--stats", "hello").ok().err
 
     file = tmp_path / "models.toml"
-    for name, actions in ((draft, ["unchanged"]), ("none", ["created", "deleted"])):
+    # The file omits the nodes, which changes the declaration but needs no reload.
+    for name, actions in ((draft, ["changed"]), ("none", ["created", "deleted"])):
         file.write_text(f'[models."{model}"]\ndraft = "{name}"\n')
         changes = home.exo("apply", "-f", file, "--no-wait", "-o", "json").ok().items
         assert [change["action"] for change in changes] == actions

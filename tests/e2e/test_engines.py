@@ -39,7 +39,7 @@ def test_gguf_defaults_to_the_faster_engine_unless_it_is_placed(home):
     home.exo("place", "smollm2").ok()
     assert list_runner_engines(home) == ["llamacpp"], "the existing instance is reused"
     home.exo("place", "smollm2", "--engine", "mlx").ok()
-    assert list_runner_engines(home) == ["llamacpp", "mlx"]
+    assert list_runner_engines(home) == ["mlx"]
 
 
 def test_llamacpp_stays_within_its_reservation(home):

@@ -209,8 +209,8 @@ class Owner(LawScenario):
                 self.drain(self.world.nodes[host])
             case ["node", "uncordon", host, *flags] if flags in ([], ["--reset-limits"]):
                 gateway.call(rpc.uncordon(node_id=host, reset_limits=bool(flags)))
-            case ["apply", "--export", "|", "exo", "apply", "-f", "-"]:
-                gateway.apply(gateway.export())
+            case ["apply", "--undo", model, "--to-revision", number]:
+                gateway.call(rpc.apply(undo=model, to_revision=int(number)))
             case _:
                 self.world.fail(f"unknown command: {command}")
 

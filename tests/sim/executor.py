@@ -163,11 +163,12 @@ class SimExecutor:
         delay = self.world.rng.uniform(0.05, 0.8)
         self._report_status_after(GRACE_SECONDS if is_blocked else delay, process, "Shutdown")
 
-    def crash(self, process: SimRunner) -> None:
-        """Fail the runner as if by SIGKILL, unless it is starting or shutting down."""
+    def crash(self, process: SimRunner, cause: str | None = "signal") -> None:
+        """Fail the runner, by default as if by SIGKILL, unless it is starting or shutting down."""
         if process.status not in {"ShuttingDown", "starting"}:
-            cause = "signal" if self.world.has_failure_causes else None
-            self.report_status(process, "Failed", error_message="killed", signal=9, phase=process.status, cause=cause)
+            cause = cause if self.world.has_failure_causes else None
+            phase = f"Runner{process.status}"
+            self.report_status(process, "Failed", error_message="killed", signal=9, phase=phase, cause=cause)
 
     def _resolve_group(self, process: SimRunner) -> list[SimRunner | None]:
         """Return the live, reachable runner at each group endpoint, or None where there is none."""
@@ -328,7 +329,7 @@ class SimExecutor:
         process.tasks[task.task_id] = task
         self.report_status(process, "Running")
         if self.world.crashing_draft and process.instance.draft == self.world.crashing_draft:
-            self.world.call_later(0.01, lambda: self.crash(process))
+            self.world.call_later(0.01, lambda: self.crash(process, "engine_error"))
         elif process.rank == 0 and process.is_stale:
             self.world.call_later(0.01, lambda: self._advance_task(process, task, 0.0, 0.0))
         elif process.rank == 0:

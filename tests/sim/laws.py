@@ -20,7 +20,7 @@ from tests.support.builders import MIB
 MODEL = "org/m"
 MAX_CRASHED_REQUESTS = 2
 """How many requests in a row a version may lose by crashing, before an older one must answer."""
-_UNLOADABLE_KV_BITS, _CRASHING_DRAFT = 4, "lookup"
+UNLOADABLE_KV_BITS, CRASHING_DRAFT = 4, "lookup"
 _REPLICA_BYTES = 800 * MIB
 _QUIET_SECONDS, _MAX_SETTLE_SECONDS = 3, 60
 _IDLE_SECONDS, _NODE_LOSS_SECONDS, _SLOW_LOAD_SECONDS = 10, 20, 15
@@ -35,7 +35,7 @@ class RequestChangedDeclarationError(LawError):
 
 
 class ExportDiffersError(LawError):
-    """An export equals the last applied file that was not reverted. Only a lack of memory may refuse a valid file."""
+    """An export equals the last applied file, even one that fails. Only a lack of memory may refuse a valid file."""
 
 
 class VersionUnavailableError(LawError):
@@ -61,14 +61,14 @@ class Version:
     is_terse: bool = False
 
     def format(self):
-        """Return the file. Unless terse, it states every option that varies: an omitted one accepts any value."""
+        """Return the file. Unless terse, it states every option that varies."""
         table = {
             "replicas": self.replicas,
             "context": self.context,
             "keep-alive": self.keep_alive,
             "nodes": self.nodes,
-            "kv-bits": _UNLOADABLE_KV_BITS if self.fault == "cannot load" else 8,
-            "draft": _CRASHING_DRAFT if self.fault == "crashes" else "none",
+            "kv-bits": UNLOADABLE_KV_BITS if self.fault == "cannot load" else 8,
+            "draft": CRASHING_DRAFT if self.fault == "crashes" else "none",
         }
         if self.is_terse and not self.fault:
             del table["kv-bits"]
@@ -88,23 +88,22 @@ class LawScenario:
     """An owner and clients who use one model, through a node that stays up. Each public method is one step.
 
     Attributes:
-        working: The last applied version without a fault.
-        suspects: The crashing versions that were applied since, which need not have been reverted yet.
-        unloadable: The versions applied since that cannot load. One stands only while there is no room to try it.
+        applied: The last applied version, and `working` the last one without a fault.
+        suspects: The crashing versions that were applied since, which need not have been marked yet.
     """
 
     def __init__(self, seed=0, room=(3, 3), gateway="n0"):
         """`room` is the number of replicas that each node can hold."""
         world = self.world = make_world(seed, len(room))
         world.has_permanent_errors = world.has_failure_causes = True
-        world.unloadable_kv_bits, world.crashing_draft = _UNLOADABLE_KV_BITS, _CRASHING_DRAFT
+        world.unloadable_kv_bits, world.crashing_draft = UNLOADABLE_KV_BITS, CRASHING_DRAFT
         for node, n_replicas in zip(world.nodes.values(), room, strict=True):
             memory = {"max_memory_bytes": n_replicas * _REPLICA_BYTES, "memory_bytes": 4096 * MIB}
             node.facts, node.tick_seconds = node.facts.model_copy(update=memory), 0.5
             node.start()
         self._advance(5)
         self.gateway = Gateway(world.nodes[gateway])
-        self.working, self.suspects, self.unloadable, self.violations = None, [], [], []
+        self.applied, self.working, self.suspects, self.violations = None, None, [], []
         self._has_answered = False
 
     def check(self, law):
@@ -165,19 +164,14 @@ class LawScenario:
         send()
         self._settle()
         after = self.gateway.export()
-        may_revert = read_declared(before) in [
-            read_declared(each.format()) for each in (*self.suspects, *self.unloadable)
-        ]
-        if read_declared(after) != read_declared(before) and not may_revert:
+        if read_declared(after) != read_declared(before):
             self._report(RequestChangedDeclarationError, f"a request changed\n{before}\nto\n{after}")
         self._check_export()
 
     def _check_export(self):
         exported = self.gateway.export()
-        untried = self.unloadable if self._is_blocked() else []
-        allowed = [each.format() for each in (self.working, *self.suspects, *untried)]
-        if read_declared(exported) not in map(read_declared, allowed):
-            self._report(ExportDiffersError, f"the export is\n{exported}\ninstead of\n{allowed[-1]}")
+        if read_declared(exported) != read_declared(self.applied.format()):
+            self._report(ExportDiffersError, f"the export is\n{exported}\ninstead of\n{self.applied.format()}")
 
     def _chat_until_answered(self):
         for _ in range(1 + MAX_CRASHED_REQUESTS):
@@ -196,13 +190,13 @@ class LawScenario:
         if error := self._try(self.gateway.apply, version.format()):
             if not isinstance(error, InfeasibleError):
                 self._report(ExportDiffersError, f"a valid file is refused: {error.message}")
-        elif version.fault is None:
-            self.working, self.suspects, self.unloadable = version, [], []
+            return False
+        self.applied = version
+        if version.fault is None:
+            self.working, self.suspects = version, []
         elif version.fault == "crashes":
             self.suspects.append(version)
-        else:
-            self.unloadable.append(version)
-        return error is None
+        return True
 
     def _report(self, law, reason):
         self.world.log_trace("law", law.__name__, reason)
@@ -226,10 +220,6 @@ class LawScenario:
 
     def _advance(self, seconds):
         self.world.run(self.world.now + seconds)
-
-    def _is_blocked(self):
-        declaration = self.gateway.node.replica.state.declarations[MODEL]
-        return declaration.obstacle and not declaration.placed_ids
 
     def _count_ready(self):
         return sum(item["status"] == "ready" for item in self.gateway.list_instances())

@@ -85,6 +85,8 @@ def find_round_trip_change(state):
 
     A rollout or a misplaced replica has steps left, which the printed file must neither add to nor cancel.
     """
+    if any(each.error_message for each in state.declarations.values()):
+        return None  # The file has the failed revision, which applying it retries.
     digests = {each.model_card.model_id: each.model_card.digest for each in desired_instances(state)}
     digests |= {spec.model_card.model_id: spec.model_card.digest for spec in declared_specs(state).values()}
     unfinished_ids = {model_id for model_id, each in state.declarations.items() if each.is_rolling}
@@ -313,8 +315,6 @@ class RolloutScenario:
         explained |= {item["model"] for item in misplaced_items(state)}
         for name, tables in self.candidates.items():
             own = [item | {"digest": self._find_digest(item)} for item in items if item["model"] == name]
-            if name in declared_specs(state) and declared_specs(state)[name].pin:  # A pin survives a merge.
-                tables = [table and table | {"pin": True} for table in tables]
             differences = [list_differences(table, own) for table in tables]
             waits_for_successor = None in tables and explained
             if all(differences) and name not in explained and not waits_for_successor:

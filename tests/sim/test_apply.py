@@ -141,7 +141,7 @@ def test_drained_replica_returns_to_its_declared_node():
 
 @pytest.mark.parametrize("later_side", [0, 1])
 @pytest.mark.parametrize("way", ["place", "apply", "edit"])
-def test_merge_keeps_the_later_options_and_the_pin_and_names_the_others(way, later_side):
+def test_merge_keeps_the_later_options_and_names_the_others(way, later_side):
     cluster = Cluster(2)
     if way == "edit":
         apply(cluster, "[models.m]\nreplicas = 2\ncontext = 128")
@@ -152,7 +152,7 @@ def test_merge_keeps_the_later_options_and_the_pin_and_names_the_others(way, lat
     else:
         apply(cluster, "[models.m]\ncontext = 512\npin = true", 1 - later_side)
         apply(cluster, "[models.m]\ncontext = 256", later_side)
-    assert [(each.context_tokens, each.is_pinned) for each in cluster.settle()] == [(256, True)]
+    assert [(each.context_tokens, each.is_pinned) for each in cluster.settle()] == [(256, False)]
 
     [overruled] = overruled_items(get_state(cluster))
     _printf, _format, *lines = shlex.split(overruled["remedy"].removesuffix(" | exo apply -f -"))

@@ -9,6 +9,7 @@ from tests.sim.laws import (
     Version,
     run_seed,
 )
+from tests.sim.owner_commands import CommandScenario
 
 pytestmark = pytest.mark.long
 
@@ -111,3 +112,10 @@ def test_crash_during_a_rollout_loses_nothing(fault):
 )
 def test_laws_hold(seed):
     run_seed(seed).check(LawError)
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.explore) for seed in range(12, 300))]
+)
+def test_declarations_depend_only_on_the_owners_commands(seed):
+    CommandScenario(seed).run()

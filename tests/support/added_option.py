@@ -43,7 +43,8 @@ def check_node(params, folder):
     from exo_cli.engine.core.errors import UsageError
     from exo_cli.engine.core.instance import Instance
     from exo_cli.engine.core.placement import format_place_command
-    from exo_cli.engine.core.scheduler.instances import decide_place, matching_instances
+    from exo_cli.engine.core.scheduler.instances import matching_instances
+    from exo_cli.engine.core.scheduler.model_commands import decide_place
     from exo_cli.engine.core.scheduler.model_specs import replacement_command
     from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
     from exo_cli.engine.rpc.handlers.instances import plan_item

@@ -17,6 +17,7 @@ from exo_cli.engine.core.events import (
     NodeJoined,
     NodeTimedOut,
     NodeUncordoned,
+    RevisionFailed,
     RolloutUpdated,
     RunnerStatusUpdated,
     SuccessorNamed,
@@ -64,6 +65,13 @@ _PLACEMENT_IDS = st.lists(INSTANCE, max_size=2, unique=True).map(tuple)
 DECLARATION = st.builds(make_declaration, st.sampled_from(MODELS), _PLACEMENT_IDS)
 EVENTS = st.one_of(
     st.builds(ModelsDeclared, declarations=st.tuples(DECLARATION), obsolete_ids=_PLACEMENT_IDS),
+    st.builds(
+        RevisionFailed,
+        model_id=st.sampled_from(MODELS),
+        numbers=st.just((1,)),
+        error_message=st.just("failed"),
+        groups=st.just(()),
+    ),
     st.builds(RolloutUpdated, model_id=st.sampled_from(MODELS), wanted_ids=_PLACEMENT_IDS, obsolete_ids=_PLACEMENT_IDS),
     st.builds(InstanceCreated, instance=PLACED_INSTANCE),
     st.builds(InstanceDeleted, instance_id=INSTANCE, reason=st.sampled_from(DeleteReason)),

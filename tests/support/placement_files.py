@@ -1,6 +1,7 @@
 """Random placement files, and a check of a cluster against one that shares no code with `exo diff`."""
 
 import json
+import tomllib
 from collections import Counter
 
 _KEEP_ALIVE_SECONDS = {"1h": 3600, "forever": None}
@@ -59,3 +60,13 @@ def check_cluster_equals(models, items, hosts_by_id):
             [node_id] = item["nodes"]
             n_replicas_by_host[hosts_by_id[node_id]] += 1
         assert max(n_replicas_by_host.values()) - min(n_replicas_by_host.values()) <= 1, n_replicas_by_host
+
+
+def read_tables(text):
+    """Return each model's tables in an export, without what depends on the cluster's state."""
+    models = tomllib.loads(text)["models"]
+    tables = {model: value if isinstance(value, list) else [value] for model, value in models.items()}
+    for table in (table for each in tables.values() for table in each):
+        table.pop("unloaded", None)
+        table.pop("engine", None)
+    return tables

@@ -37,7 +37,7 @@ def declare(state, instance, source=Source.OWNER, **options):
     spec = ModelSpec.of(instance).amend(**options)
     if declaration := state.declarations.get(spec.model_id):
         state.declarations[spec.model_id] = declaration.without([instance.placement_id])
-    fold_event(state, InstanceCreated(instance=instance, spec=spec, source=source), 0, None)
+    fold_event(state, InstanceCreated(instance=instance, spec=spec, source=source, is_implicit=True), 0, None)
     return state
 
 

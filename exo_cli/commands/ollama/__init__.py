@@ -21,6 +21,7 @@ from exo_cli.api import (
     NotFoundError,
     UsageError,
     call_model_rpc,
+    catalog_name,
     normalize_model_name,
     select_endpoint,
 )
@@ -30,6 +31,7 @@ from exo_cli.commands.ollama.arguments import Arguments, split_arguments
 from exo_cli.commands.ollama.ps import list_instances
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.ui import views
 from exo_cli.ui.help import find_examples
 
 
@@ -61,11 +63,9 @@ def run_alias(ctx: typer.Context, run: CommandRunner) -> None:
             host.console.data(f"  # {purpose}\n  {line}")
         return
     stops_all = name == "stop" and "--all" in arguments.options
-    if len(arguments.positional) not in alias.n_arguments and not stops_all:
-        # A bare `exo stop` may be meant to stop the node.
-        hints = ["exo ps", Hint("exo node stop", "stops the node")] if name == "stop" else [f"exo {name} --help"]
+    if len(arguments.positional) not in alias.n_arguments:
         required_usage = alias.usage.partition(" [-")[0]  # without the optional flags
-        raise UsageError(f"usage: exo {name} {required_usage}", *hints)
+        raise UsageError(f"usage: exo {name} {required_usage}", f"exo {name} --help")
     if name == "run":
         from exo_cli.commands.chat.file_names import join_file_names
 
@@ -78,8 +78,8 @@ def run_alias(ctx: typer.Context, run: CommandRunner) -> None:
         select_endpoint(ctx, arguments.endpoints[0])
     if not stops_all:
         alias.handler(Call(host, run, arguments))
-    elif arguments.positional or list_instances(host)["items"]:
-        run("delete", *ctx.args)
+    elif arguments.positional or views.list_unloadable(list_instances(host)):
+        run("delete", "--unload", *ctx.args)
     else:
         host.console.info("no model is loaded")
 
@@ -100,9 +100,13 @@ def _run(call: Call) -> None:
         call.run("embed", f"--model={model}", *exo_options, "--", *texts)
         return
 
+    is_load = prompt == [""] and not _has_piped_input()  # Ollama's way to load a model, or to unload it
+    if is_load and _is_zero(ollama_options.get("--keepalive", "")):
+        _stop(call, normalize_model_name(model))
+        return
     if "--keepalive" in ollama_options:
         exo_options.append(f"--keep-alive={_translate_keep_alive(ollama_options['--keepalive'])}")
-    if prompt == [""] and not _has_piped_input():  # Ollama's way to load a model
+    if is_load:
         call.run("place", *exo_options, "--", model)
         return
 
@@ -129,9 +133,13 @@ def _translate_keep_alive(duration: str) -> str:
     """Translate Ollama's special durations: a negative one never unloads, and zero unloads as soon as possible."""
     if duration.startswith("-"):
         return "forever"
-    if duration.rstrip("smh") == "0":
+    if _is_zero(duration):
         return f"{rpc.MIN_KEEP_ALIVE_SECONDS}s"
     return duration
+
+
+def _is_zero(duration: str) -> bool:
+    return duration.rstrip("smh") == "0"
 
 
 def _has_piped_input() -> bool:
@@ -256,11 +264,26 @@ def _for_each_model(action: Callable[[Call, str], None]) -> Callable[[Call], Non
     return run_all
 
 
+def _stop_all(call: Call) -> None:
+    """Unload the named models, or else the only one that is loaded."""
+    if not call.arguments.positional:
+        names = sorted({item["model"] for item in views.list_unloadable(list_instances(call.host))})
+        if len(names) != 1:  # A bare `exo stop` may be meant to stop the node.
+            problem = f"several models are loaded: {', '.join(names)}" if names else "no model is loaded"
+            raise UsageError(problem, "exo stop MODEL" if names else "exo ps", Hint("exo node stop", "stops the node"))
+        call.arguments.positional = names
+    _for_each_model(_stop)(call)
+
+
 def _stop(call: Call, name: str) -> None:
-    """Delete a model's instances (`ollama stop`). Raises NotFoundError if the model is neither loaded nor stored."""
-    if instance_ids := _find_instances(call.host, name) or _find_instances_of_files(call.host, name):
-        call.run("delete", *call.arguments.options, *instance_ids)
-    elif _find_stored_model(call.host, name):
+    """Unload a model's instances (`ollama stop`). Raises NotFoundError if the model is unknown."""
+    reply = list_instances(call.host, name)
+    absent = [item for item in reply.get("unloaded", ()) if name in {item["model"], catalog_name(item["model"])}]
+    instance_ids = _find_instances(call.host, name) or _find_instances_of_files(call.host, name)
+    own = [item for item in views.list_unloadable(reply) if item in absent or item["instance_id"] in instance_ids]
+    if selectors := [*dict.fromkeys(item["model"] for item in own)] or instance_ids:  # An adopted model is refused.
+        call.run("delete", "--unload", *call.arguments.options, *selectors)
+    elif absent or _find_stored_model(call.host, name):
         call.host.console.info(f"{name} is not loaded")
     else:
         raise NotFoundError(f"model {name!a} not found", "exo ps")
@@ -373,10 +396,10 @@ ALIAS_SPECS = {
         dict.fromkeys((*_SHOW_OPTIONS, *_UNSUPPORTED_SHOW_FLAGS), False),
     ),
     "stop": Alias(
-        _for_each_model(_stop),
-        "MODEL...",
-        "Unload models from all nodes, and keep their files. --all unloads all.",
-        _SOME,
+        _stop_all,
+        "[MODEL...]",
+        "Unload models from all nodes, and keep their options. --all unloads all.",
+        range(1 << 20),
     ),
     "rm": Alias(_remove_all, "MODEL...", "Unload models and delete their files.", _SOME),
     "create": Alias(

@@ -1,26 +1,28 @@
 """Declarations: the one record of what should run.
 
-A model's declaration holds groups of replicas. A replica outlives the instances that implement it, and they all carry
-its `placement_id`. `scheduler/README.md` describes its life.
+A model's declaration has the owner's revisions, and the groups of replicas that implement one of them. A replica
+outlives its instances, which all carry its `placement_id`. `scheduler/README.md` describes its life.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import datetime
 from enum import StrEnum
-from typing import Literal, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import Field
 
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with
+from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, stored_as
 from exo_cli.engine.core.model_spec import ModelSpec
 
 MAX_ANCESTORS = 16
 MAX_REVISIONS = 10
+MAX_FAULTS = 3
+"""One request is tried twice, and may itself be the cause. So it takes a second request to condemn a version."""
 
 Action = Literal["apply", "place", "delete", "undo", "revert"]
-"""What made a revision: a command, or the master's `revert` of a version that does not work."""
+"""The command that made a revision. Only the master of format 10 made a `revert`."""
 
 
 class Source(StrEnum):
@@ -93,8 +95,12 @@ class Group(FrozenModel):
 
     @property
     def is_declared(self) -> bool:
-        """Whether it is part of the owner's revision, and so outlasts an unload."""
+        """Whether it implements a spec of the running revision, and so outlasts an unload."""
         return self.source is Source.OWNER and self.spec.replicas > 0 and not self.spec.is_adopted
+
+    @property
+    def n_unloaded(self) -> int:
+        return sum(replica.status == "unloaded" for replica in self.replicas)
 
     def with_replicas(self, replicas: Iterable[Replica]) -> Self:
         replicas = tuple(replicas)
@@ -103,28 +109,29 @@ class Group(FrozenModel):
 
 
 class Revision(FrozenModel):
-    """One version of what the owner declared.
+    """What the owner declared for a model with one command, and how that has fared.
 
     Attributes:
-        specs: Empty for the current revision, whose specs are in the groups.
-        restores: The number of the revision that an `undo` or `revert` went back to.
+        declaration_id: That of the command which made it, in every model. It is empty if an old log does not say.
+        n_unloaded: For each spec, how many replicas were unloaded when the next revision began.
+        restores: The number of the revision that an `undo` went back to.
         node_id: With `client` and `user`, who made it. The reducer fills these in, and `since`.
-        is_abandoned: Whether it was superseded during its rollout, while an older version still ran.
-        n_crashes: How often its runners have crashed before its first answer.
-        error_message: Why it was reverted. The event of a `revert` has the message for the revision before it.
+        n_faults: How often its own runners or requests have failed before its first answer.
+        error_message: Why the master has marked it as failed.
     """
 
     number: int = 0
     action: Action = "apply"
+    declaration_id: str = ""
     specs: tuple[ModelSpec, ...] = ()
+    n_unloaded: tuple[int, ...] = ()
     restores: int | None = None
     since: datetime | None = None
     node_id: Identifier | None = None
     client: str | None = None
     user: str | None = None
     has_answered: bool = False
-    is_abandoned: bool = False
-    n_crashes: int = 0
+    n_faults: Annotated[int, stored_as("n_crashes")] = 0
     error_message: str | None = None
 
 
@@ -132,7 +139,8 @@ class Declaration(FrozenModel):
     """The desired state of one model. That of a deleted model stays without groups, for undo and partition merges.
 
     Attributes:
-        history: The revisions before the current one, oldest first.
+        revision: The current revision. Only the owner's commands change its specs.
+        history: The revisions before it, oldest first.
         declaration_id: Shared by the models that were submitted together. Empty until the owner declares something.
         ancestor_ids: The latest declarations that this one has replaced, oldest first.
         since: When it was submitted, by the master's clock. The reducer fills it in.
@@ -141,7 +149,7 @@ class Declaration(FrozenModel):
         overruled: What was declared earlier on the other side of a partition.
         bridge_id: An obsolete replica with the new options, which serves while the last old one makes room.
         obstacle: Why the next replica cannot be placed.
-        error_message: Why the master has reverted the owner's last change.
+        error_message: Why the owner's last command is not in effect.
     """
 
     model_id: ModelName
@@ -159,9 +167,18 @@ class Declaration(FrozenModel):
     error_message: str | None = None
 
     @property
+    def running(self) -> Revision:
+        """The revision that the groups implement: the newest that has not failed."""
+        return next((each for each in reversed(self.revisions) if not each.error_message), self.revision)
+
+    @property
+    def declared_groups(self) -> tuple[Group, ...]:
+        return tuple(group for group in self.groups if group.is_declared)
+
+    @property
     def specs(self) -> tuple[ModelSpec, ...]:
-        """What the owner wants now."""
-        return tuple(group.spec for group in self.groups if group.is_declared)
+        """What should run now."""
+        return tuple(group.spec for group in self.declared_groups)
 
     @property
     def n_replicas(self) -> int:
@@ -169,9 +186,8 @@ class Declaration(FrozenModel):
 
     @property
     def revisions(self) -> tuple[Revision, ...]:
-        """The history, followed by the current revision with its specs. It is empty if the owner never declared any."""
-        current = copy_with(self.revision, {"specs": self.specs})
-        return (*self.history, current) if current.number else ()
+        """The history, followed by the current revision. It is empty if the owner never declared anything."""
+        return (*self.history, self.revision) if self.revision.number else ()
 
     @property
     def is_rebuilt(self) -> bool:
@@ -182,6 +198,16 @@ class Declaration(FrozenModel):
     def lineage(self) -> tuple[str, ...]:
         """The `ancestor_ids` of its successor."""
         return tuple(filter(None, (*self.ancestor_ids, self.declaration_id)))[-MAX_ANCESTORS:]
+
+    def has_answered(self, spec: ModelSpec) -> bool:
+        """Return whether the version of a spec has answered in any revision."""
+        return any(each.has_answered and has_version(each.specs, spec) for each in self.revisions)
+
+    def update_revisions(self, numbers: Collection[int], **updates: object) -> Self:
+        *history, revision = (
+            copy_with(each, updates) if each.number in numbers else each for each in (*self.history, self.revision)
+        )
+        return copy_with(self, {"revision": revision, "history": tuple(history)})
 
     def iter_replicas(self) -> Iterator[tuple[Group, Replica]]:
         return ((group, replica) for group in self.groups for replica in group.replicas)
@@ -213,6 +239,11 @@ class Declaration(FrozenModel):
         return tuple(replica.placement_id for _, replica in self.iter_replicas() if replica.is_obsolete)
 
     @property
+    def is_unloaded(self) -> bool:
+        """Whether all of the owner's replicas wait for a request."""
+        return bool(self.unloaded_ids) and not self.wanted_ids
+
+    @property
     def is_rolling(self) -> bool:
         """Whether the master has replicas left to create or to end."""
         return any(each.is_obsolete or each.status == "unplaced" for _, each in self.iter_replicas())
@@ -222,11 +253,16 @@ class Declaration(FrozenModel):
         groups = (group.with_replicas(filter(None, map(function, group.replicas))) for group in self.groups)
         return copy_with(self, {"groups": tuple(group for group in groups if group.replicas)})
 
-    def update_replicas(self, placement_ids: Collection[str], **updates: object) -> Self:
+    def update_replicas(self, placement_ids: Collection[str], /, **updates: object) -> Self:
         return self.map_replicas(lambda each: copy_with(each, updates) if each.placement_id in placement_ids else each)
 
     def without(self, placement_ids: Collection[str]) -> Self:
         return self.map_replicas(lambda each: None if each.placement_id in placement_ids else each)
+
+
+def to_timestamp(since: datetime | None) -> float:
+    """Return the sort key of a time. An unknown one comes first."""
+    return since.timestamp() if since else 0.0
 
 
 def has_version(specs: Sequence[ModelSpec], spec: ModelSpec) -> bool:
@@ -236,10 +272,10 @@ def has_version(specs: Sequence[ModelSpec], spec: ModelSpec) -> bool:
 
 def has_same_specs(specs: Sequence[ModelSpec], others: Sequence[ModelSpec]) -> bool:
     """Return whether two revisions have the same weights, options and numbers of replicas."""
-
-    def is_listed(spec: ModelSpec, among: Sequence[ModelSpec]) -> bool:
-        return has_version(
-            [each for each in among if each.replicas == spec.replicas and each.has_same_options(spec)], spec
-        )
-
-    return len(specs) == len(others) and all(is_listed(spec, others) for spec in specs)
+    unmatched = list(others)
+    for spec in specs:
+        same = (each for each in unmatched if each.replicas == spec.replicas and each.has_same_options(spec))
+        if (match := next((each for each in same if each.is_same_version(spec)), None)) is None:
+            return False
+        unmatched.remove(match)
+    return not unmatched

@@ -1,11 +1,15 @@
-"""The part of the reducer that maintains the declarations, and the instances that implement their replicas."""
+"""The part of the reducer that maintains the declarations, and the instances that implement their replicas.
 
-from collections.abc import Iterator, Mapping
+Only `ModelsDeclared` changes what the owner has declared. Any other event keeps the size of the owner's groups.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.declaration import (
+    MAX_FAULTS,
     MAX_REVISIONS,
     Declaration,
     Group,
@@ -15,7 +19,7 @@ from exo_cli.engine.core.declaration import (
     Revision,
     Source,
     has_same_specs,
-    has_version,
+    to_timestamp,
 )
 from exo_cli.engine.core.desired_state import (
     ReplicaView,
@@ -23,6 +27,7 @@ from exo_cli.engine.core.desired_state import (
     iter_replicas,
     placement_instances,
     replica_of,
+    serving_instances,
     spec_of,
 )
 from exo_cli.engine.core.events import (
@@ -36,6 +41,7 @@ from exo_cli.engine.core.events import (
     PlacementDeleted,
     PlacementRestored,
     Record,
+    RevisionFailed,
     RolloutUpdated,
 )
 from exo_cli.engine.core.ids import derive_id
@@ -61,59 +67,70 @@ def evict_oldest(entries: dict[str, Any], max_entries: int) -> None:
 # Revisions
 
 
-def _store(state: State, declaration: Declaration, revision: Revision | None = None) -> None:
-    """Replace a declaration. If the owner's specs change and there is a `revision`, it becomes the current one."""
+def get_declaration(state: State, model_id: str) -> Declaration:
+    """Return a model's declaration, or an empty one."""
+    return state.declarations.get(model_id) or Declaration(model_id=model_id)
+
+
+def store_declaration(state: State, declaration: Declaration) -> None:
+    """Replace a declaration, or drop it if it has neither replicas nor revisions."""
     model_id = declaration.model_id
-    previous = state.declarations.get(model_id) or Declaration(model_id=model_id)
     kept_ids = {replica.placement_id for _, replica in declaration.iter_replicas()}
-    for placement_id in previous.unplaced_ids:
+    for placement_id in get_declaration(state, model_id).unplaced_ids:
         if placement_id not in kept_ids:  # A rival master may have placed it.
             state.ended_placements.setdefault(placement_id, DeleteReason.MOVED)
             evict_oldest(state.ended_placements, MAX_ENDED_PLACEMENTS)
-    updates: dict[str, object] = {"revision": previous.revision, "history": previous.history}
-    if revision is not None and not has_same_specs(previous.specs, declaration.specs):
-        updates = _revise(previous, declaration, revision)
-    if not declaration.unplaced_ids:
-        updates["obstacle"] = None
-    declaration = copy_with(declaration, updates)
-    if declaration.groups:
+    if declaration.obstacle and not declaration.unplaced_ids:
+        declaration = copy_with(declaration, {"obstacle": None})
+    if declaration.groups or declaration.revisions or declaration.declaration_id:
         state.declarations[model_id] = declaration
+    else:
+        state.declarations.pop(model_id, None)
+
+
+def _store_revision(state: State, declaration: Declaration) -> None:
+    """Store a declaration with the history of the one that it replaces, and with its revision unless that is no change.
+
+    The same specs again only clear a failure. A command that comes in several parts makes one revision.
+    """
+    previous = get_declaration(state, declaration.model_id)
+    revision, current, history = declaration.revision, previous.revision, list(previous.revisions)
+    if has_same_specs(current.specs, revision.specs):
+        retry = {"error_message": None, "n_faults": 0} if current.error_message else {}
+        current = copy_with(current, {"specs": revision.specs, **retry})
+        store_declaration(state, copy_with(declaration, {"revision": current, "history": previous.history}))
         return
-    state.declarations.pop(model_id, None)
-    if declaration.revisions or declaration.declaration_id:
-        state.declarations[model_id] = declaration  # Reinserting makes it the newest of the deleted ones.
-    deleted_ids = [key for key, each in state.declarations.items() if not each.groups]
-    for key in deleted_ids[:-MAX_DELETED_DECLARATIONS]:
-        del state.declarations[key]
-
-
-def _revise(previous: Declaration, declaration: Declaration, revision: Revision) -> dict[str, object]:
-    """Return the fields of a declaration that `revision` begins. Deletions in a row share one revision."""
-    history = list(previous.revisions)
-    if history and revision.action == history[-1].action == "delete":
+    if history and current.declaration_id and current.declaration_id == revision.declaration_id:
         history.pop()
-    elif history:
-        outcome = {"error_message": revision.error_message, "is_abandoned": bool(previous.obsolete_ids)}
-        history[-1] = copy_with(history[-1], outcome)
-    has_same_versions = all(has_version(previous.specs, spec) for spec in declaration.specs)
-    has_answered = revision.has_answered or (previous.revision.has_answered and has_same_versions)
+    elif history and not current.error_message:
+        history[-1] = copy_with(current, {"n_unloaded": tuple(each.n_unloaded for each in previous.declared_groups)})
+    has_answered = bool(revision.specs) and all(map(previous.has_answered, revision.specs))
     number = history[-1].number + 1 if history else 1
-    if len(history) >= MAX_REVISIONS:  # The latest one that has answered stays, so that a revert can reach it.
-        is_only_answer = history[0].has_answered and not any(each.has_answered for each in (*history[1:], revision))
-        del history[1 if is_only_answer else 0]
-    current = copy_with(revision, {"number": number, "has_answered": has_answered, "error_message": None})
-    error_message = declaration.error_message if revision.action == "revert" else None
-    return {"revision": current, "history": tuple(history), "error_message": error_message}
+    revision = copy_with(revision, {"number": number, "has_answered": has_answered})
+    store_declaration(state, copy_with(declaration, {"revision": revision, "history": trim_history(history, revision)}))
+    state.declarations[declaration.model_id] = state.declarations.pop(declaration.model_id)
 
 
-def _store_placed(state: State, declaration: Declaration, index: int, at: datetime | None) -> None:
-    """Store a declaration that `exo place` may have changed. If so, it gets a new ID for partition merges."""
-    previous = state.declarations.get(declaration.model_id)
-    if not has_same_specs(previous.specs if previous else (), declaration.specs):
-        declaration_id = derive_id("d", declaration.model_id, str(state.term), str(index))
-        updates = {"declaration_id": declaration_id, "ancestor_ids": declaration.lineage, "since": at}
-        declaration = copy_with(declaration, updates | {"is_exclusive": False, "overruled": ()})
-    _store(state, declaration, Revision(action="place"))
+def trim_history(history: Sequence[Revision], current: Revision) -> tuple[Revision, ...]:
+    """Return the newest revisions. The latest that has answered is always among them, so that it can run again."""
+    kept = list(history[1 - MAX_REVISIONS :])
+    if not any(each.has_answered for each in (*kept, current)):
+        kept[:1] = [each for each in history if each.has_answered][-1:] or kept[:1]
+    return tuple(kept)
+
+
+def sort_declarations(state: State) -> None:
+    """Order the declarations by the time of their current revisions."""
+    by_time = sorted(state.declarations.values(), key=lambda each: to_timestamp(each.revision.since))
+    state.declarations = {each.model_id: each for each in by_time}
+
+
+def forget_deleted_models(state: State) -> None:
+    """Drop the oldest declarations without replicas. Those of the last command stay, for an undo."""
+    deleted = [each for each in state.declarations.values() if not each.groups]
+    for declaration in deleted[:-MAX_DELETED_DECLARATIONS]:
+        if declaration.declaration_id != deleted[-1].declaration_id:
+            del state.declarations[declaration.model_id]
 
 
 def sign_revisions(state: State, record: Record) -> None:
@@ -125,68 +142,105 @@ def sign_revisions(state: State, record: Record) -> None:
             state.declarations[model_id] = copy_with(declaration, {"revision": revision})
 
 
-def record_trial(state: State, instance: Instance, *, has_answered: bool) -> None:
-    """Count an instance's answer or crash toward its revision, until that has answered."""
+def record_answer(state: State, instance: Instance) -> None:
+    """Note that the running revision has answered, if the instance is one of its replicas."""
     declaration = state.declarations.get(instance.served_card.model_id)
-    if declaration is None or declaration.revision.has_answered or instance.placement_id not in declaration.placed_ids:
+    if declaration and not declaration.running.has_answered and instance.placement_id in declaration.placed_ids:
+        answered = declaration.update_revisions([declaration.running.number], has_answered=True, n_faults=0)
+        state.declarations[declaration.model_id] = answered
+
+
+def record_fault(state: State, instance: Instance, *, is_in_request: bool) -> None:
+    """Count an instance's own fault toward the running revision, until that has answered.
+
+    Without a request, a replica that works on other nodes shows that the fault is the machine's.
+    """
+    declaration = state.declarations.get(instance.served_card.model_id)
+    if declaration is None or declaration.running.has_answered or instance.placement_id not in declaration.placed_ids:
         return
-    if not has_answered and (instance.placement.is_resized or instance.placement.is_trial):
+    if instance.placement.is_resized or instance.placement.is_trial:
         return  # It does not run the owner's options.
-    n_crashes = 0 if has_answered else declaration.revision.n_crashes + 1
-    revision = copy_with(declaration.revision, {"has_answered": has_answered, "n_crashes": n_crashes})
-    state.declarations[declaration.model_id] = copy_with(declaration, {"revision": revision})
+    peers = serving_instances(state, declaration.placed_ids)
+    if not is_in_request and any({*instance.node_ids}.isdisjoint(each.node_ids) for each in peers):
+        return
+    running = declaration.running
+    state.declarations[declaration.model_id] = declaration.update_revisions(
+        [running.number], n_faults=running.n_faults + 1
+    )
 
 
 # Declarations
 
 
 def on_models_declared(state: State, event: ModelsDeclared, index: int, at: datetime | None) -> None:
-    """Store each declaration. A placed replica that it does not list stays in its old group."""
-    listed_model_ids = {declaration.model_id for declaration in event.declarations}
-    for view in list(iter_replicas(state)):
-        if view.placement_id in event.obsolete_ids and view.spec.model_id not in listed_model_ids:
-            _store(state, state.declarations[view.spec.model_id].update_replicas([view.placement_id], is_obsolete=True))
+    """Store each declaration. One from a partition merge has numbered its revisions already."""
+    obsolete_ids = {*event.obsolete_ids}
     for declaration in event.declarations:
-        previous = state.declarations.get(declaration.model_id) or Declaration(model_id=declaration.model_id)
-        groups = tuple(_complete_groups(declaration, previous))
-        listed_ids = {replica.placement_id for group in groups for replica in group.replicas}
-        others = previous.without(listed_ids).map_replicas(lambda each: each if each.status == "placed" else None)
-        others = others.update_replicas(event.obsolete_ids, is_obsolete=True)
-        updates = {"groups": (*groups, *others.groups), "since": declaration.since or at}
-        _store(state, copy_with(declaration, updates), declaration.revision)
+        groups = regroup(get_declaration(state, declaration.model_id), declaration.groups, obsolete_ids)
+        declaration = copy_with(declaration, {"groups": groups, "since": declaration.since or at})
+        if declaration.revision.number:
+            store_declaration(state, declaration)
+        else:
+            _store_revision(state, declaration)
+    if any(declaration.revision.number for declaration in event.declarations):
+        sort_declarations(state)
+    forget_deleted_models(state)
 
 
-def _complete_groups(declaration: Declaration, previous: Declaration) -> Iterator[Group]:
-    """Yield a declaration's groups with what the state knows of their replicas, and with those that stay unloaded."""
-    pending_by_id = {replica.placement_id: replica.pending for _, replica in previous.iter_replicas()}
-    unloaded = [(group, replica) for group, replica in previous.iter_replicas() if replica.status == "unloaded"]
-    for position, group in enumerate(declaration.groups):
-        replicas = [copy_with(each, {"pending": pending_by_id.get(each.placement_id)}) for each in group.replicas]
-        for number in range(len(replicas), group.spec.replicas):
-            if unloaded:
-                old_group, replica = unloaded.pop(0)
-                is_same = old_group.spec.is_same_version(group.spec)
-                replicas.append(replica if is_same else copy_with(replica, {"last_instance": None}))
-            else:
-                parts = declaration.declaration_id, declaration.model_id, str(position), str(number)
-                replicas.append(Replica(placement_id=derive_id("i", *parts), status="unloaded"))
-        if replicas:
-            yield group.with_replicas(replicas)
+def on_revision_failed(state: State, event: RevisionFailed, index: int, at: datetime | None) -> None:
+    """Mark the revisions, and give the next one its groups.
+
+    If that is untried too, it inherits all faults but one, so that each bad version does not cost as many requests.
+    """
+    previous = get_declaration(state, event.model_id)
+    declaration = previous.update_revisions(event.numbers, error_message=event.error_message)
+    if not declaration.running.has_answered:
+        n_faults = min(previous.running.n_faults, MAX_FAULTS - 1)
+        declaration = declaration.update_revisions([declaration.running.number], n_faults=n_faults)
+    groups = regroup(previous, event.groups, event.obsolete_ids)
+    updates: dict[str, object] = {"groups": groups, "term": state.term, "bridge_id": None, "obstacle": None}
+    updates["error_message"] = declaration.revision.error_message
+    store_declaration(state, copy_with(declaration, updates))
+
+
+def regroup(previous: Declaration, groups: Sequence[Group], obsolete_ids: Collection[str]) -> tuple[Group, ...]:
+    """Return `groups` with what is known of their replicas, followed by the other placed replicas in their old ones."""
+    known = {replica.placement_id: (group, replica) for group, replica in previous.iter_replicas()}
+
+    def complete(replica: Replica, spec: ModelSpec) -> Replica:
+        if replica.placement_id not in known:
+            return replica
+        old_group, old = known[replica.placement_id]
+        last_instance = old.last_instance if old_group.spec.is_same_version(spec) else None
+        return copy_with(replica, {"pending": old.pending, "is_parked": old.is_parked, "last_instance": last_instance})
+
+    groups = [group.with_replicas(complete(each, group.spec) for each in group.replicas) for group in groups]
+    listed_ids = {replica.placement_id for group in groups for replica in group.replicas}
+    others = previous.without(listed_ids).map_replicas(lambda each: each if each.status == "placed" else None)
+    return *groups, *others.update_replicas(obsolete_ids, is_obsolete=True).groups
 
 
 def on_rollout_updated(state: State, event: RolloutUpdated, index: int, at: datetime | None) -> None:
-    """Store a rollout's plan. An unplaced replica that it no longer wants is dropped."""
+    """Store a rollout's plan."""
     if (declaration := state.declarations.get(event.model_id)) is None:
         return
+    declaration = follow_rollout(declaration, event)
+    for placement_id in {*declaration.unloaded_ids}.intersection(event.wanted_ids):
+        successor = dict(Replica(placement_id=_name_successor(state, placement_id), status="unplaced"))
+        declaration = declaration.update_replicas([placement_id], **successor)
+    store_declaration(state, declaration)
+
+
+def follow_rollout(declaration: Declaration, event: RolloutUpdated) -> Declaration:
+    """Return a declaration with a rollout's plan. An unplaced replica that it no longer wants is dropped."""
     declaration = declaration.without({*declaration.unplaced_ids} - {*event.wanted_ids})
     declaration = declaration.update_replicas(event.wanted_ids, is_obsolete=False)
     declaration = declaration.update_replicas(event.obsolete_ids, is_obsolete=True)
-    updates = {"bridge_id": event.bridge_id, "obstacle": event.obstacle, "error_message": event.error_message}
-    _store(state, copy_with(declaration, updates))
+    return copy_with(declaration, {"bridge_id": event.bridge_id, "obstacle": event.obstacle})
 
 
-def _join(declaration: Declaration, replica: Replica, spec: ModelSpec, source: Source) -> Declaration:
-    """Add a replica to the group with its spec, or to a new group."""
+def join_group(declaration: Declaration, replica: Replica, spec: ModelSpec, source: Source) -> Declaration:
+    """Add a replica to the group with this source and spec, or to a new one."""
     groups = list(declaration.groups)
     for position, group in enumerate(groups):
         if group.source is source and group.spec.replicas and group.spec.has_same_options(spec):
@@ -197,38 +251,30 @@ def _join(declaration: Declaration, replica: Replica, spec: ModelSpec, source: S
     return copy_with(declaration, {"groups": tuple(groups)})
 
 
-def _add_replica(declaration: Declaration, replica: Replica, spec: ModelSpec, source: Source) -> Declaration:
-    """Add a placed replica. The owner's takes the place of an absent one, or with a new spec, of all absent ones."""
+def without_stale_requests(declaration: Declaration) -> Declaration:
+    """Drop the unloaded replica of a request, which only keeps a model's path while it has no other."""
     requested = (each for group, each in declaration.iter_replicas() if group.source is Source.REQUEST)
-    stale_ids = [each.placement_id for each in requested if each.status == "unloaded"]
-    declaration = declaration.without(stale_ids)
-    absent_ids = list[str]()
-    if source is Source.OWNER and not spec.is_adopted and not replica.is_obsolete:
-        absent_ids = [*declaration.unplaced_ids, *declaration.unloaded_ids]
-        for group in declaration.groups:
-            if group.is_declared and group.spec.has_same_options(spec):
-                own_ids = {each.placement_id for each in group.replicas}
-                absent_ids = [key for key in absent_ids if key in own_ids][:1]
-                break
-    return _join(declaration, replica, spec, source).without(absent_ids)
+    return declaration.without([each.placement_id for each in requested if each.status == "unloaded"])
 
 
-def _place_replica(
-    state: State, instance: Instance, spec: ModelSpec | None, source: Source, pending: PendingPlacement | None = None
-) -> Declaration:
-    """Return a model's declaration once an instance's replica is placed. It joins `spec`'s group if it is new."""
-    model_id, placement_id = instance.served_card.model_id, instance.placement_id
-    declaration = state.declarations.get(model_id) or Declaration(model_id=model_id)
+def place_replica(
+    state: State, instance: Instance, spec: ModelSpec | None, pending: PendingPlacement | None = None
+) -> None:
+    """Mark an instance's replica as placed. A new one is a request's, unless it is the bridge of a rollout."""
+    declaration, placement_id = get_declaration(state, instance.served_card.model_id), instance.placement_id
     if replica_of(state, instance):
-        return declaration.update_replicas(
-            [placement_id], status="placed", is_parked=False, pending=pending, last_instance=None
-        )
-    replica = Replica(placement_id=placement_id, is_obsolete=placement_id == declaration.bridge_id, pending=pending)
-    return _add_replica(declaration, replica, spec or ModelSpec.of(instance), source)
+        updates = {"status": "placed", "is_parked": False, "pending": pending, "last_instance": None}
+        store_declaration(state, declaration.update_replicas([placement_id], **updates))
+        return
+    is_bridge = placement_id == declaration.bridge_id
+    replica = Replica(placement_id=placement_id, is_obsolete=is_bridge, pending=pending)
+    source = Source.OWNER if is_bridge else Source.REQUEST
+    declaration = without_stale_requests(declaration)
+    store_declaration(state, join_group(declaration, replica, spec or ModelSpec.of(instance), source))
 
 
 def _follow_files(state: State, instance: Instance) -> None:
-    """Give a group the cards of its newest instance, whose files may have been changed, hashed or measured."""
+    """Give a spec the cards of its newest instance, whose files may have been changed, hashed or measured."""
     if (view := replica_of(state, instance)) is None:
         return
     cards = dict[str, object]()
@@ -238,15 +284,12 @@ def _follow_files(state: State, instance: Instance) -> None:
             cards[key] = new
     group = copy_with(view.group, {"spec": copy_with(view.spec, cards)})
     groups = tuple(group if each is view.group else each for each in view.declaration.groups)
-    _store(state, copy_with(view.declaration, {"groups": groups}))
-
-
-def _move_replica(view: ReplicaView, source: Source, spec: ModelSpec) -> Declaration:
-    """Return the declaration in which a replica has moved to the group with this source and spec."""
-    if view.replica.is_obsolete or (source is view.group.source and spec.has_same_options(view.spec)):
-        return view.declaration
-    add = _join if source is view.group.source else _add_replica
-    return add(view.declaration.without([view.placement_id]), view.replica, spec, source)
+    declaration = copy_with(view.declaration, {"groups": groups})
+    if view.group.is_declared:
+        running = declaration.running
+        specs = tuple(copy_with(each, cards) if each.is_same_version(view.spec) else each for each in running.specs)
+        declaration = declaration.update_revisions([running.number], specs=specs)
+    store_declaration(state, declaration)
 
 
 # Instances
@@ -261,11 +304,15 @@ def on_instance_created(state: State, event: InstanceCreated, index: int, at: da
         state.past_instances.pop(instance.instance_id, None)
     if at is not None:
         state.used_at[instance.instance_id] = at
-    _store_placed(state, _place_replica(state, instance, event.spec, event.source), index, at)
+    if event.absent_id:
+        declaration = get_declaration(state, instance.served_card.model_id)
+        store_declaration(state, declaration.update_replicas([event.absent_id], placement_id=instance.placement_id))
+    place_replica(state, instance, event.spec)
     _follow_files(state, instance)
 
 
-def _find_latest_instance(state: State, instance_id: str) -> Instance | None:
+def find_latest_instance(state: State, instance_id: str) -> Instance | None:
+    """Return an instance that is live, or that a pending replica has lost."""
     lost = (pending.instance for pending in state.pending_placements.values())
     return state.instances.get(instance_id) or next((each for each in lost if each.instance_id == instance_id), None)
 
@@ -274,7 +321,7 @@ def update_instance(state: State, instance_id: str, updates: Mapping[str, object
     """Set fields of an instance, whether it is live or is the lost instance of a pending replica."""
     if (instance := state.instances.get(instance_id)) is not None:
         state.instances[instance_id] = copy_with(instance, updates)
-    elif (lost := _find_latest_instance(state, instance_id)) is not None:
+    elif (lost := find_latest_instance(state, instance_id)) is not None:
         _update_pending(state, lost.placement_id, {"instance": copy_with(lost, updates)})
 
 
@@ -282,35 +329,17 @@ def _update_pending(state: State, placement_id: str, updates: Mapping[str, objec
     view = find_replica(state, placement_id)
     if view and view.replica.pending:
         pending = copy_with(view.replica.pending, updates)
-        _store(state, view.declaration.update_replicas([placement_id], pending=pending))
+        store_declaration(state, view.declaration.update_replicas([placement_id], pending=pending))
 
 
 def on_keep_alive_changed(state: State, event: KeepAliveChanged, index: int, at: datetime | None) -> None:
-    """Set an instance's idle timeout, and its spec's if the owner asks."""
-    updates = {"keep_alive_seconds": event.keep_alive_seconds}
-    update_instance(state, event.instance_id, updates)
-    instance = _find_latest_instance(state, event.instance_id)
-    if event.is_declared and instance and (view := replica_of(state, instance)):
-        _store_placed(state, _move_replica(view, view.group.source, view.spec.amend(**updates)), index, at)
+    """Set an instance's idle timeout."""
+    update_instance(state, event.instance_id, {"keep_alive_seconds": event.keep_alive_seconds})
 
 
 def on_placement_adopted(state: State, event: PlacementAdopted, index: int, at: datetime | None) -> None:
-    """Amend an instance, and move its replica to the group with the amended spec."""
-    if (old := _find_latest_instance(state, event.instance_id)) is None:
-        return
+    """Amend an instance."""
     update_instance(state, event.instance_id, {"placement": event.placement})
-    values = dict(event.constraints or ())
-    if event.placement.pin != old.is_pinned:
-        values["pin"] = event.placement.pin
-    if (view := replica_of(state, old)) is None:
-        return
-    spec = (event.spec or view.spec).amend(**values)
-    if event.placement.placement_id == old.placement_id:
-        _store_placed(state, _move_replica(view, event.source or view.group.source, spec), index, at)
-        return
-    _store(state, view.declaration.without([old.placement_id]))  # Upstream exo names a deployment after its instance.
-    adopted = copy_with(old, {"placement": event.placement})
-    _store(state, _place_replica(state, adopted, spec, view.group.source))
 
 
 def on_instance_deleted(state: State, event: InstanceDeleted, index: int, at: datetime | None) -> None:
@@ -333,7 +362,7 @@ def _update_replica_of_deleted(state: State, instance: Instance, event: Instance
     elif event.leaves_pending(spec_of(state, instance)):
         incarnations = state.incarnations_of(instance) if event.is_paused else ()  # Only the same processes can resume.
         pending = _describe_loss(state, instance, at, PendingReason.RESCHEDULING, incarnations)
-        _store(state, _place_replica(state, instance, None, Source.REQUEST, pending))
+        place_replica(state, instance, None, pending)
     else:
         _end_replica(state, instance.placement_id, event.reason, instance)
 
@@ -356,46 +385,40 @@ def _describe_loss(
 
 
 def _end_replica(state: State, placement_id: str, reason: DeleteReason, last: Instance | None = None) -> None:
-    """Unload or remove a replica that has no instance left. `last` is the one that it had."""
+    """Unload or remove a replica that has no instance left. `last` is the one that it had.
+
+    A replica that is still declared gets a successor, as when a deletion has lost a partition merge.
+    """
     view = find_replica(state, placement_id)
-    if view and view.replica.is_obsolete and (reason is DeleteReason.DRAINED or not view.declaration.specs):
+    is_dropped = view is not None and not view.declaration.specs and reason is not DeleteReason.REQUESTED
+    if view and view.replica.is_obsolete and (reason is DeleteReason.DRAINED or is_dropped):
         reason = DeleteReason.MOVED  # The declaration says what became of the model, also across a partition.
     state.ended_placements[placement_id] = reason
     evict_oldest(state.ended_placements, MAX_ENDED_PLACEMENTS)
     if view is None:
         return
-    if not _is_only_unloaded(view, reason):
-        _remove_replica(state, view, reason)
-        return
-    last = last or (view.replica.pending.instance if view.replica.pending else view.replica.last_instance)
-    is_parked = reason is DeleteReason.PARKED and not view.spec.keep_alive_seconds  # Otherwise it would idle out.
-    updates = {"status": "unloaded", "pending": None, "last_instance": last, "is_parked": is_parked}
-    _store(state, view.declaration.update_replicas([placement_id], **updates))
+    remainder = None
+    if _is_only_unloaded(view, reason):
+        last = last or (view.replica.pending.instance if view.replica.pending else view.replica.last_instance)
+        is_parked = reason is DeleteReason.PARKED and not view.spec.keep_alive_seconds  # Otherwise it would idle out.
+        remainder = Replica(placement_id=placement_id, status="unloaded", last_instance=last, is_parked=is_parked)
+    elif view.is_declared:
+        status = "unloaded" if view.replica.status == "unloaded" else "unplaced"
+        remainder = Replica.model_validate({"placement_id": _name_successor(state, placement_id), "status": status})
+    store_declaration(state, view.declaration.map_replicas(lambda each: remainder if each is view.replica else each))
+
+
+def _name_successor(state: State, placement_id: str) -> str:
+    """Return the ID of the replica that follows one which has ended, since an ID never returns."""
+    return derive_id("i", placement_id, "successor", str(state.term))
 
 
 def _is_only_unloaded(view: ReplicaView, reason: DeleteReason) -> bool:
     """Return whether a replica stays, to return on demand: it is the owner's, or it alone knows its model's path."""
-    if reason not in {DeleteReason.IDLE, DeleteReason.EVICTED}:
+    if reason not in {DeleteReason.IDLE, DeleteReason.EVICTED, DeleteReason.STOPPED}:
         return view.is_declared and reason is DeleteReason.PARKED
     is_only_replica = len([*view.declaration.iter_replicas()]) == 1 and not view.replica.is_obsolete
     return view.is_declared or bool(is_only_replica and view.served_card.path and view.spec.reschedule)
-
-
-def _remove_replica(state: State, view: ReplicaView, reason: DeleteReason) -> None:
-    """Want one replica fewer. Deleting the owner's last placed one also deletes those without an instance."""
-    declaration = view.declaration.without([view.placement_id])
-    has_others = any(
-        each.status == "placed" and not group.spec.is_adopted for group, each in declaration.iter_replicas()
-    )
-    is_replaced_anyway = reason is DeleteReason.DRAINED and declaration.unplaced_ids
-    is_owners = view.group.source is Source.OWNER and not view.spec.is_adopted
-    if reason.is_requested and is_owners and not (has_others or is_replaced_anyway):
-        declaration = declaration.without([*declaration.unplaced_ids, *declaration.unloaded_ids])
-    if view.declaration.specs and not declaration.specs:  # This also cancels a rollout, so the old version stays.
-        leaving_ids = {each.placement_id for each in state.instances.values() if each.is_terminating}
-        declaration = declaration.update_replicas({*declaration.obsolete_ids} - leaving_ids, is_obsolete=False)
-        declaration = copy_with(declaration, {"is_exclusive": False, "overruled": (), "bridge_id": None})
-    _store(state, declaration, Revision(action="delete"))
 
 
 def wake_parked_replicas(state: State, at: datetime | None) -> None:
@@ -408,7 +431,7 @@ def wake_parked_replicas(state: State, at: datetime | None) -> None:
             last = copy_with(last, {"keep_alive_seconds": None})
             updates |= {"status": "placed", "pending": _describe_loss(state, last, at, PendingReason.RESCHEDULING, ())}
         state.ended_placements.pop(view.placement_id, None)
-        _store(state, state.declarations[view.spec.model_id].update_replicas([view.placement_id], **updates))
+        store_declaration(state, state.declarations[view.spec.model_id].update_replicas([view.placement_id], **updates))
 
 
 def on_placement_blocked(state: State, event: PlacementBlocked, index: int, at: datetime | None) -> None:
@@ -425,7 +448,7 @@ def on_placement_restored(state: State, event: PlacementRestored, index: int, at
     state.ended_placements.pop(event.instance.placement_id, None)
     reason = PendingReason.REJOINING if event.incarnations else PendingReason.RESCHEDULING
     pending = _describe_loss(state, event.instance, at, reason, event.incarnations)
-    _store(state, _place_replica(state, event.instance, event.spec, event.source, pending), Revision(action="place"))
+    place_replica(state, event.instance, event.spec, pending)
 
 
 def on_placement_deleted(state: State, event: PlacementDeleted, index: int, at: datetime | None) -> None:

@@ -125,9 +125,16 @@ def desired_instances(state: State) -> list[Instance]:
     return [*state.instances.values(), *(pending.instance for pending in state.pending_placements.values())]
 
 
+def list_model_instances(state: State, model_id: str) -> list[Instance]:
+    """Return those of `desired_instances` that serve a model."""
+    declaration = state.declarations.get(model_id)
+    lost = [each.pending.instance for _, each in declaration.iter_replicas() if each.pending] if declaration else []
+    return [*(each for each in state.instances.values() if each.served_card.model_id == model_id), *lost]
+
+
 def model_placements(state: State, model_id: str, *, with_adopted: bool = False) -> dict[str, Instance]:
     """Return the newest instance of each placement of a model, by placement ID."""
-    instances = (each for each in desired_instances(state) if each.served_card.model_id == model_id)
+    instances = list_model_instances(state, model_id)
     return {instance.placement_id: instance for instance in instances if with_adopted or not instance.is_adopted}
 
 

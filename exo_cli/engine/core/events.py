@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from exo_cli.engine.core.declaration import Declaration, PendingReason, Source
+from exo_cli.engine.core.declaration import Declaration, Group, PendingReason, Source
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.health import Condition
@@ -27,6 +27,7 @@ class DeleteReason(StrEnum):
     REQUESTED = "requested"
     NODE_LOST = "node_lost"
     IDLE = "idle"
+    STOPPED = "stopped"  # unloaded by a user
     EVICTED = "evicted"
     PARKED = "parked"  # its node runs on demand, and has started or stopped
     MOVED = "moved"  # replaced by another instance
@@ -39,20 +40,39 @@ class DeleteReason(StrEnum):
         """Whether a user ended the placement, which must therefore never return."""
         return self in {DeleteReason.REQUESTED, DeleteReason.DRAINED}
 
+    @property
+    def cancels_requests(self) -> bool:
+        """Whether a user wants the instance gone now, so that its requests do not continue elsewhere."""
+        return self in {DeleteReason.REQUESTED, DeleteReason.STOPPED}
 
-class InstanceCreated(FrozenModel):
-    """A replica got an instance. A new replica joins the group of `source` and `spec`, by default its own."""
+
+class ReplicaEvent(FrozenModel):
+    """An event about replicas. One that `is_implicit` is from format 10 or older, where it could change a declaration.
+
+    Its fields `source`, `constraints` and `is_declared` belong to those formats too. See `protocol.implicit_revisions`.
+    """
+
+    type: str  # This keeps the type first in JSON, where readers look for it.
+    is_implicit: bool = False
+
+
+class InstanceCreated(ReplicaEvent):
+    """A replica got an instance.
+
+    A new replica takes the place of the absent one `absent_id`, or else joins the group of `spec`, by default its own.
+    """
 
     type: Literal["InstanceCreated"] = "InstanceCreated"
     instance: Instance
+    absent_id: Identifier | None = None
     spec: ModelSpec | None = None
     source: Source = Source.REQUEST
 
 
-class ModelsDeclared(FrozenModel):
-    """The owner's groups of these models changed, all at once, and the replicas of `obsolete_ids` are to end.
+class ModelsDeclared(ReplicaEvent):
+    """The owner declared these models, all at once, and the replicas of `obsolete_ids` are to end.
 
-    A group lists the replicas that should run. The rest of its count stays unloaded.
+    Each declaration has a revision and the groups for it. After a partition merge, it also has the merged history.
     """
 
     type: Literal["ModelsDeclared"] = "ModelsDeclared"
@@ -60,8 +80,22 @@ class ModelsDeclared(FrozenModel):
     obsolete_ids: tuple[Identifier, ...] = ()
 
 
-class RolloutUpdated(FrozenModel):
-    """A model's rollout was blocked, or changed its plan. The fields are those of its `Declaration`."""
+class RevisionFailed(FrozenModel):
+    """The master marked these revisions of a model. `groups` implement the newest one that is left."""
+
+    type: Literal["RevisionFailed"] = "RevisionFailed"
+    model_id: ModelName
+    numbers: tuple[int, ...]
+    error_message: str
+    groups: tuple[Group, ...]
+    obsolete_ids: tuple[Identifier, ...] = ()
+
+
+class RolloutUpdated(ReplicaEvent):
+    """A model's rollout was blocked, or changed its plan. The fields are those of its `Declaration`.
+
+    An unloaded replica among `wanted_ids` is to be loaded. Only format 9 has an `error_message`.
+    """
 
     type: Literal["RolloutUpdated"] = "RolloutUpdated"
     model_id: ModelName
@@ -72,7 +106,7 @@ class RolloutUpdated(FrozenModel):
     error_message: str | None = None
 
 
-class InstanceDeleted(FrozenModel):
+class InstanceDeleted(ReplicaEvent):
     """An instance was deleted. Its streams end and its runners leave the state.
 
     With `is_paused`, the processes stay loaded; see `core.scheduler.pause`. With `awaits_nodes`, a replica that may not
@@ -97,8 +131,8 @@ class InstanceTerminating(FrozenModel):
     instance_id: Identifier
 
 
-class PlacementAdopted(FrozenModel):
-    """An instance was amended, as by a later `place`. Its group gets any new pin, `spec` and `source`."""
+class PlacementAdopted(ReplicaEvent):
+    """An instance was amended without a reload, as with a pin. Only an implicit event has a `spec`."""
 
     type: Literal["PlacementAdopted"] = "PlacementAdopted"
     instance_id: Identifier
@@ -118,8 +152,8 @@ class PlacementBlocked(FrozenModel):
     ends_pause: bool = False
 
 
-class PlacementRestored(FrozenModel):
-    """A replica from the losing side of a partition became pending. `spec` and `source` are as in `InstanceCreated`.
+class PlacementRestored(ReplicaEvent):
+    """A replica from the losing side of a partition became pending. `spec` is as in `InstanceCreated`.
 
     If its last `instance` is still serving, `incarnations` has those of its nodes, and the placement is paused.
     """
@@ -131,7 +165,7 @@ class PlacementRestored(FrozenModel):
     incarnations: tuple[int, ...] = ()
 
 
-class PlacementDeleted(FrozenModel):
+class PlacementDeleted(ReplicaEvent):
     """A placement without an instance ended. Any other placement ends with the `InstanceDeleted` of its instance."""
 
     type: Literal["PlacementDeleted"] = "PlacementDeleted"
@@ -162,8 +196,8 @@ class RecoveryDecided(FrozenModel):
     dropped_drafts: Annotated[Fallback | None, stored_as("dropped_head")] = None
 
 
-class KeepAliveChanged(FrozenModel):
-    """An instance's idle timeout changed; null disables it. With `is_declared`, that of its spec changed too."""
+class KeepAliveChanged(ReplicaEvent):
+    """An instance's idle timeout changed; null disables it."""
 
     type: Literal["KeepAliveChanged"] = "KeepAliveChanged"
     instance_id: Identifier
@@ -416,6 +450,7 @@ Event = Annotated[
     | KeepAliveChanged
     | InstancesYielding
     | ModelsDeclared
+    | RevisionFailed
     | RolloutUpdated
     | TuningSaved
     | PlacementAdopted

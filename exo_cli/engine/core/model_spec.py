@@ -1,5 +1,6 @@
 """The spec of a group of replicas: a model's weights, its options, and how many replicas it has."""
 
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Annotated, Literal, Self
 
 from pydantic import Field
@@ -13,7 +14,8 @@ from exo_cli.engine.core.placement_options import InstanceOptions, PlacementOpti
 OPTION_KEYS = tuple(key for key, option in options_of(PlacementOptions).items() if option.in_files)
 """The options that describe a placement, rather than one call of `exo place`."""
 CARD_KEYS = ("model_card", "adapter", "draft")
-_SCHEDULING_KEYS = frozenset(("keep_alive_seconds", "pin", "reschedule"))
+SCHEDULING_KEYS = frozenset(("keep_alive_seconds", "pin", "reschedule"))
+"""The options that change without a reload."""
 if TYPE_CHECKING:
     OptionKey = str
 else:
@@ -34,7 +36,7 @@ class ModelSpec(ResolvedOptions, PlacementOptions):
     """A model's weights, options and number of replicas. The cards have the digests or stamps of the weights.
 
     Attributes:
-        stated: The options that were given. The others are defaults for new replicas, and match any instance.
+        stated: The options that were given. The others have their defaults, which exo may choose per replica.
         node_names: The host name of each of `nodes`, or "" if it was ambiguous. A reinstalled host has a new ID.
     """
 
@@ -89,11 +91,14 @@ class ModelSpec(ResolvedOptions, PlacementOptions):
     def is_same_version(self, other: Self) -> bool:
         """Return whether both load the same weights in the same way, so that one works if the other does."""
         has_same_weights = not any(has_other_weights(getattr(self, key), getattr(other, key)) for key in CARD_KEYS)
-        return has_same_weights and self._list_values(_SCHEDULING_KEYS) == other._list_values(_SCHEDULING_KEYS)
+        return has_same_weights and self._list_values(SCHEDULING_KEYS) == other._list_values(SCHEDULING_KEYS)
 
-    def can_stand_for(self, other: Self) -> bool:
-        """Return whether a replica of this spec has no option that `other` leaves to its default."""
-        return self.is_same_version(other) or {*self.stated} - _SCHEDULING_KEYS <= {*other.stated}
+    def can_stand_for(self, other: Self, ignored: Collection[str] = ()) -> bool:
+        """Return whether a replica of this spec was loaded with no option that `other` leaves to its default."""
+        chosen_keys = option_values(self, PlacementOptions).keys() & self.stated
+        if self.strategy == "pipeline":
+            chosen_keys.discard("strategy")
+        return chosen_keys - SCHEDULING_KEYS - {"engine", "nodes", *ignored} <= {*other.stated}
 
     def _list_values(self, ignored: frozenset[str] = frozenset()) -> list[object]:
         return [display_value(getattr(self, key)) for key in ("model_card", *OPTION_KEYS) if key not in ignored]

@@ -200,7 +200,7 @@ class PlacementOptions(InstanceOptions, PresetOptions):
             always_stored=True,
         ),
     ]
-    new: Annotated[bool, _action("--new", "Create another instance even if one exists.", always_stored=True)]
+    new: Annotated[bool, _action("--new", "Add a replica.", always_stored=True)]
     evict: Annotated[
         bool, _action("--evict", "Evict idle instances if memory is short, least used first.", always_stored=True)
     ]
@@ -228,7 +228,7 @@ class PlacementOptions(InstanceOptions, PresetOptions):
             "--pin",
             "Let no other model evict this one, and no HTTP client unload it.",
             "Scheduling",
-            default_help="no-pin for a new instance",
+            default_help="no-pin",
         ),
     ]
     reschedule: Annotated[

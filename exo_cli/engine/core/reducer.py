@@ -16,7 +16,8 @@ from exo_cli.engine.core import declaration_reducer
 from exo_cli.engine.core.adoption import ServerStatus
 from exo_cli.engine.core.declaration_reducer import (
     evict_oldest,
-    record_trial,
+    record_answer,
+    record_fault,
     sign_revisions,
     update_instance,
     wake_parked_replicas,
@@ -46,6 +47,8 @@ from exo_cli.engine.core.events import (
     Record,
     RecoveryAction,
     RecoveryDecided,
+    ReplicaEvent,
+    RevisionFailed,
     RolloutUpdated,
     RunnerStatusUpdated,
     SuccessorNamed,
@@ -63,6 +66,7 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.memory_limits import LIMIT_LIFETIME, MAX_MEMORY_LIMITS
 from exo_cli.engine.core.observed_speeds import add_sample, drop_expired
+from exo_cli.engine.core.protocol.implicit_revisions import IMPLICIT_HANDLERS
 from exo_cli.engine.core.runners import (
     SERVING,
     RunnerConnected,
@@ -93,8 +97,8 @@ from exo_cli.engine.core.topology import edge_key
 
 STABLE_SECONDS = 60.0
 FAILURES_MAX = 5
-_CORRECTED_CAUSES = {*MEMORY_CAUSES, FailureCause.KV_OVERFLOW}
-"""Recovery plans around these, so they do not count against a revision."""
+_EXCUSED_CAUSES = {*MEMORY_CAUSES, FailureCause.KV_OVERFLOW, FailureCause.SIGNAL}
+"""These do not count against a revision: recovery plans around them, or they come from outside."""
 
 
 def clear_terminal_failure(state: State, runner_id: str) -> None:
@@ -133,8 +137,10 @@ def record_runner_failure(
 
     runner = state.runners.get(runner_id)
     was_serving = status.phase in SERVING or (runner is not None and runner.status.type in SERVING)
-    if was_serving and not status.is_network_error and status.cause not in _CORRECTED_CAUSES:
-        record_trial(state, instance, has_answered=False)
+    is_excused = status.is_network_error or status.cause in _EXCUSED_CAUSES
+    if (was_serving and not is_excused) or status.cause is FailureCause.STALL:  # Other loads soon use up their retries.
+        has_tasks = any(task.instance_id == instance_id for task in state.tasks.values())
+        record_fault(state, instance, is_in_request=has_tasks or status.phase == "RunnerRunning")
     count, network_count = _count_failures(status, previous, sibling_failures, at)
     is_held = status.cause is not None
     is_out_of_retries = count - network_count >= FAILURES_MAX
@@ -280,19 +286,6 @@ _INTERNED_STATUSES: dict[type[RunnerStatus], RunnerStatus] = {
 }
 
 
-_REVISING_EVENTS = frozenset(
-    (
-        ModelsDeclared,
-        InstanceCreated,
-        InstanceDeleted,
-        KeepAliveChanged,
-        PlacementAdopted,
-        PlacementRestored,
-        PlacementDeleted,
-    )
-)
-
-
 def apply(state: State, record: Record) -> None:
     """Apply a record to the state in place."""
     state.index = record.index
@@ -300,16 +293,24 @@ def apply(state: State, record: Record) -> None:
     event = record.event
     if state.speeds and record.at is not None:
         state.speeds = drop_expired(state.speeds, record.at)
-    _EVENT_HANDLERS[type(event)](state, event, record.index, record.at)
-    if type(event) in _REVISING_EVENTS:
-        sign_revisions(state, record)
+    if type(event) in IMPLICIT_HANDLERS:  # Keep the call off the hot path.
+        fold_event(state, event, record.index, record.at)
+        if isinstance(event, ModelsDeclared) or _is_implicit(event):
+            sign_revisions(state, record)
+    else:
+        _EVENT_HANDLERS[type(event)](state, event, record.index, record.at)
     if record.by.command_id is not None:
         _record_outcome(state, record.by.command_id, record)
 
 
 def fold_event(state: State, event: Event, index: int, at: datetime | None) -> None:
     """Apply a bare event to the state in place. Upstream exo logs have no terms, origins or timestamps."""
-    _EVENT_HANDLERS[type(event)](state, event, index, at)
+    handlers = IMPLICIT_HANDLERS if _is_implicit(event) else _EVENT_HANDLERS
+    handlers[type(event)](state, event, index, at)
+
+
+def _is_implicit(event: Event) -> bool:
+    return isinstance(event, ReplicaEvent) and event.is_implicit
 
 
 def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: int, at: datetime | None) -> None:
@@ -409,12 +410,14 @@ def _on_task_status_updated(state: State, event: TaskStatusUpdated, index: int, 
     state.tasks[event.task_id] = copy_with(task, updates)
     if event.timing is not None and event.timing.speed is not None and at is not None:
         state.speeds = add_sample(state.speeds, event.timing.speed, at)
-    if event.task_status is not TaskStatus.COMPLETE:
+    if (instance := state.instances.get(task.instance_id)) is None:
         return
-    if (instance := state.instances.get(task.instance_id)) is not None:
+    if event.task_status is TaskStatus.COMPLETE:
         _clear_failures_after_request(state, instance, getattr(task, "migration", None))
         if event.tokens != 0 or type(task) is not TextGeneration:  # A count of the prompt's tokens is no answer.
-            record_trial(state, instance, has_answered=True)
+            record_answer(state, instance)
+    elif event.error_message == "generation_failed" and not event.is_runner_fault:  # A runner reports its own faults.
+        record_fault(state, instance, is_in_request=True)
 
 
 def _clear_failures_after_request(state: State, instance: Instance, migration: Migration | None) -> None:
@@ -536,6 +539,7 @@ _EVENT_HANDLERS: Final[Mapping[type, Callable[[State, Any, int, datetime | None]
     InstanceTerminating: _on_instance_terminating,
     InstancesYielding: _on_instances_yielding,
     ModelsDeclared: declaration_reducer.on_models_declared,
+    RevisionFailed: declaration_reducer.on_revision_failed,
     RolloutUpdated: declaration_reducer.on_rollout_updated,
     TuningSaved: _on_tuning_saved,
     KeepAliveChanged: declaration_reducer.on_keep_alive_changed,

@@ -135,8 +135,8 @@ class State:
     `used_at` is when each instance was placed or last started or finished a request. `endings` holds the tombstones of
     recently deleted instances. Both are excluded from the hash.
 
-    `declarations` has what should run, by model ID. `yielding` has the instances whose turn is over; see
-    `scheduler.turns`.
+    `declarations` has what should run, by model ID, in the order of their current revisions. `yielding` has the
+    instances whose turn is over; see `scheduler.turns`.
 
     `cordons` is keyed by node ID and includes offline nodes. `successor` is the target of a pending leadership
     transfer. `is_strict` means that the cluster requires a quorum to make progress.
@@ -297,7 +297,7 @@ class State:
     def was_deleted_automatically(self, instance_id: str) -> bool:
         """Return whether an instance was deleted without a user request, so that it may be placed again on demand."""
         tombstone = self.endings.get(instance_id)
-        return tombstone is not None and tombstone.reason is not DeleteReason.REQUESTED
+        return tombstone is not None and not tombstone.reason.cancels_requests
 
     def latest_tombstone(self, model_id: str) -> Ending | None:
         return next(

@@ -520,7 +520,7 @@ class Node:
     def _convert_to_unload(self, command: Command) -> Command:
         """Return the part of a lasting command that a separate node may carry out. Raises UnavailableError if none."""
         if isinstance(command, DeleteInstance) and command.instance_id in self.state.instances and not command.drain:
-            return copy_with(command, {"unload": True})
+            return copy_with(command, {"unload": True, "cancel": True})
         raise separate_node_error()
 
     async def copy_prefix(

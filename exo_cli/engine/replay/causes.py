@@ -36,6 +36,7 @@ _DEPARTURES: Final = {
 }
 _DELETE_REASONS: Final[Mapping[str, str]] = {
     DeleteReason.REQUESTED: "a user deleted it",
+    DeleteReason.STOPPED: "a user stopped it",
     DeleteReason.NODE_LOST: "one of its nodes was lost",
     DeleteReason.IDLE: "it was idle for longer than its keep-alive time",
     DeleteReason.DRAINED: "a rollout replaced or deleted it",

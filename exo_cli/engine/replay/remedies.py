@@ -9,6 +9,7 @@ A fold is a replayed log, with its final `state`.
 from collections.abc import Iterator
 
 from exo_cli.engine.core.declaration import PendingPlacement
+from exo_cli.engine.core.desired_state import serving_instances
 from exo_cli.engine.core.diagnostics import RESTART_HOST, Diagnostic
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import ConditionKind
@@ -157,6 +158,9 @@ def _suggest_undo(incident: Incident, fold: LogFold) -> Hint | None:
     if declaration is None or declaration.revision.number != change.revision_number:
         return None
     if declaration.revision.action in {"revert", "undo"}:  # Going back has been tried.
+        return None
+    serving = serving_instances(fold.state, declaration.placed_ids)
+    if any(incident.node_id not in instance.node_ids for instance in serving):  # It works on another machine.
         return None
     return Hint(f"exo apply --undo {quote(change.model_id)}", f"it has kept failing since {change.description}")
 

@@ -18,6 +18,7 @@ from exo_cli.engine.core.desired_state import (
     absent_replicas,
     desired_instances,
     iter_replicas,
+    list_model_instances,
     placement_id_of,
     placement_status,
 )
@@ -103,6 +104,8 @@ async def expand_alias(node: ModelHost, name: str) -> str:
         return await trio.to_thread.run_sync(_normalize_path, name, placed_paths)
     if name.endswith(":latest") and (preset := await find_preset(node, name)):
         return preset.name  # The same name without Ollama's default tag.
+    if _is_exact_name(node.state, name):
+        return name
     placed = {instance.served_card.model_id for instance in desired_instances(node.state)}
     needs_no_expansion = not name or name in placed or name in node.state.instances or _is_catalog_name(name)
     if needs_no_expansion:
@@ -111,6 +114,11 @@ async def expand_alias(node: ModelHost, name: str) -> str:
     with suppress(OSError):  # An unreadable model directory must not keep the user from managing instances.
         stored = await trio.to_thread.run_sync(node.store.names)
     return _match_alias(name, placed, {*stored, *(view.spec.model_id for view in absent_replicas(node.state))})
+
+
+def _is_exact_name(state: State, name: str) -> bool:
+    """Return whether a name can only mean the model with this ID. A file with many models then needs no search."""
+    return name in state.declarations and bool(state.declarations[name].groups) and [*list_model_ids(name)] == [name]
 
 
 def _match_alias(name: str, placed_ids: set[str], known_names: set[str]) -> str:
@@ -164,7 +172,9 @@ async def resolve_model_source(node: ModelHost, name: str) -> str:
     which keeps its ID when the instance is replaced.
     """
     name = await resolve_request_target(node, name)
-    placed = (each for each in desired_instances(node.state) if serves_model(each, name) and not each.is_adopted)
+    is_exact = _is_exact_name(node.state, name)
+    instances = list_model_instances(node.state, name) if is_exact else desired_instances(node.state)
+    placed = (each for each in instances if serves_model(each, name) and not each.is_adopted)
     instance = next(placed, None) or find_named_replica(node.state, name)
     if instance is None:
         return name
@@ -179,7 +189,9 @@ async def resolve_model_source(node: ModelHost, name: str) -> str:
 
 def find_named_replica(state: State, name: str) -> ReplicaView | None:
     """Return the replica whose options a request for a model's name or path uses."""
-    return find_replica_for_request(state, lambda view: runs_model(view, name, is_name_of))
+    declarations = [state.declarations[name]] if _is_exact_name(state, name) else state.declarations.values()
+    views = (ReplicaView(each, *pair) for each in declarations for pair in each.iter_replicas())
+    return find_replica_for_request(state, (view for view in views if runs_model(view, name, is_name_of)))
 
 
 def find_absent_replica(state: State, name: str) -> ReplicaView | None:
@@ -188,10 +200,33 @@ def find_absent_replica(state: State, name: str) -> ReplicaView | None:
     return next((view for view in absent_replicas(state) if runs_model(view, name, is_name_of)), None)
 
 
+def select_model_replicas(state: State, name: str, *, skips_adopted: bool) -> list[str]:
+    """Return the IDs of all replicas of the model with a name or path, placed ones first.
+
+    Raises UsageError if the name stands for several models, or for an adopted model and another.
+    """
+    views = [view for view in iter_replicas(state) if name != view.placement_id and runs_model(view, name, is_name_of)]
+    if skips_adopted:
+        views = [view for view in views if not view.spec.is_adopted] or views
+    views.sort(key=lambda view: view.replica.status != "placed")
+    if len({view.placement_id if view.spec.is_adopted else view.spec.model_id for view in views}) > 1:
+        latest = {view.placement_id: placement_status(state, view.placement_id).latest_instance for view in views}
+        _require_unique(
+            name, (each.instance_id if each else key for key, each in latest.items()), "instance", "exo runners"
+        )
+    return [view.placement_id for view in views]
+
+
 def find_rollouts(state: State, name: str) -> list[Declaration]:
-    """Return the declarations with an unfinished rollout that a model's name or path, or a replica's ID, selects."""
-    unfinished = (each for each in state.declarations.values() if each.is_rolling or each.error_message)
-    return [each for each in unfinished if name in each.unplaced_ids or names_declaration(name, each)]
+    """Return the declarations that a model's name or path, or a replica's ID, selects, unless they run as declared."""
+    absent = (each for each in state.declarations.values() if each.is_rolling or each.error_message or each.is_unloaded)
+    return [each for each in absent if name in each.unplaced_ids or names_declaration(name, each)]
+
+
+def find_declared(state: State, name: str) -> Declaration | None:
+    """Return the declaration of a model's name or path, unless the owner has deleted it."""
+    declared = (each for each in state.declarations.values() if each.revision.specs)
+    return next((each for each in declared if names_declaration(name, each)), None)
 
 
 def names_declaration(name: str, declaration: Declaration) -> bool:

@@ -36,7 +36,12 @@ from exo_cli.engine.core.scheduler.condition_remedies import suggest_workaround
 from exo_cli.engine.core.scheduler.drainer import instances_on_node
 from exo_cli.engine.core.scheduler.failure_remedies import find_failure, list_failure_hints
 from exo_cli.engine.core.scheduler.obstacles import diagnose_pending
-from exo_cli.engine.core.scheduler.rollout_status import misplaced_items, overruled_items, rollout_faults
+from exo_cli.engine.core.scheduler.rollout_status import (
+    list_unloaded_models,
+    misplaced_items,
+    overruled_items,
+    rollout_faults,
+)
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.log.reader import log_size_bytes
@@ -203,6 +208,7 @@ def cluster_status_item(node: RpcContext, reloads: Iterable[rpc.Fault] = ()) -> 
         "health": health,
         "faults": faults,
         "broken_links": list(link_problem_items(state)),
+        "unloaded": list_unloaded_models(state),
         "misplaced": list(misplaced_items(state)),
         "overruled": list(overruled_items(state)),
         "shortened_contexts": [item for item in scheduled_instances if "shortened_from_tokens" in item],

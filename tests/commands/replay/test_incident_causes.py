@@ -420,7 +420,7 @@ def test_replaced_local_file_is_placed_again():
         *CLUSTER, placed, *ready(), killed, *STOP, events.NodeDownloadProgress(download_progress=progress)
     )
     assert (incident["kind"], incident["host"]) == ("file_changed", HOSTS["n-b"])
-    assert incident["remedy"] == "exo delete i-old && exo place '/my models/m.gguf' --nodes n-a,n-b,n-c --context 512"
+    assert incident["remedy"] == "exo place '/my models/m.gguf' --nodes n-a,n-b,n-c --context 512"
 
 
 @pytest.mark.parametrize(("observer", "seconds"), [("n-a", 900), ("n-b", 0)])

@@ -167,7 +167,7 @@ SCENARIOS = {
     "memory shortfall": (
         [*SERVING, *LOSS, join("n-b", 2), BLOCKED],
         "node lost: laptop.local (qwen3-4b)  [ongoing]",
-        f"remedy: exo place {MODEL} --context 512 --new --dry-run",
+        f"remedy: exo place {MODEL} --context 512 --dry-run",
     ),
     "staggered reboot": (
         [*SERVING, *STOP, join("n-a", 2), events.TermStarted(master="n-c", cluster_id="c-bench"), *LOSS[2:]],

@@ -58,7 +58,10 @@ def test_derived_ids_keep_their_meaning_and_stay_private(tmp_path, first, alias_
     spec = ModelSpec(model_card=make_card("jo/idle"), replicas=2)
     unloaded = Declaration(model_id="jo/idle", declaration_id="d-file", groups=(Group(spec=spec),))
     placed = make_instance("i-placed", ("a",), model_card=make_card("jo/placed"))
-    events = [InstanceCreated(instance=placed, source=Source.OWNER), ModelsDeclared(declarations=(unloaded,))]
+    events = [
+        InstanceCreated(instance=placed, source=Source.OWNER, is_implicit=True),
+        ModelsDeclared(declarations=(unloaded,), is_implicit=True),
+    ]
     records = [make_record(event, index) for index, event in enumerate(events)]
     declarations = apply_to_copy(apply_to_copy(State(), records[0]), records[1]).declarations
     declaration_id, replica_ids = declarations["jo/placed"].declaration_id, declarations["jo/idle"].unloaded_ids

@@ -82,7 +82,7 @@ def test_only_the_owner_changes_what_is_saved():
     node.place(MODEL, context_tokens=2048)
     call(node, "delete", instance_id=item["instance_id"])
     item = reload(node)
-    assert (item["context_tokens"], item.get("kv_bits")) == (2048, None)
+    assert (item["context_tokens"], item.get("kv_bits")) == (2048, 8)
 
 
 @pytest.mark.parametrize("way", ["loaded", "unloaded", "files"])
@@ -100,7 +100,7 @@ def test_deletion_forgets_a_placement(way):
 def test_deleting_one_replica_saves_the_other():
     node = make_node()
     node.place(MODEL, context_tokens=1024)
-    call(node, "delete", instance_id=node.place(MODEL, context_tokens=2048)["item"]["instance_id"])
+    call(node, "delete", instance_id=node.place(MODEL, context_tokens=2048, new=True)["item"]["instance_id"])
     assert reload(node)["context_tokens"] == 1024
 
 
@@ -109,7 +109,7 @@ def test_pin_changes_in_place_and_is_named_in_a_refusal():
     node = StandInNode(make_household(make_mac("a", 32)))
     node.place("qwen3-32b", context_tokens=512, keep_alive_seconds=60)
     item = node.place("qwen3-32b", pin=True)["item"]
-    assert (item["changed"], item["pin"], item["keep_alive_seconds"]) == ("changed", True, None)
+    assert (item["changed"], item["pin"], item["keep_alive_seconds"]) == ("changed", True, 60)
     with pytest.raises(InfeasibleError, match="pinned, and so not evicted") as raised:
         node.place("qwen3-30b-a3b", evict=True, takes_turns=True)
     assert "in_use" not in raised.value.details

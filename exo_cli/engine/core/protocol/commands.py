@@ -15,7 +15,7 @@ from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.instance import Draft, RequestedStrategy, ResolvedOptions, Shard, TunableOptions, Tuning
 from exo_cli.engine.core.lib.frozen import FrozenModel, stored_as
-from exo_cli.engine.core.model_spec import ModelSpec
+from exo_cli.engine.core.model_spec import ModelSpec, OptionKey
 from exo_cli.engine.core.placement_options import PlacementOptions
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.tasks import GenerationTask
@@ -23,7 +23,7 @@ from exo_cli.engine.core.topology import Edge, NodeFacts
 
 
 class PlaceInstance(ResolvedOptions, PlacementOptions):
-    """Place a model on nodes. If a matching instance exists, the outcome is `unchanged` unless `new` is set.
+    """Load a model, unless a matching instance exists and `new` is not set. The owner's command first declares it.
 
     The options below differ from the request's, because the receiving node has resolved their names and defaults.
 
@@ -33,6 +33,8 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
         keep_alive_seconds: The idle timeout of a newly created instance.
         is_default_context: Whether the receiving node chose `context_tokens`, and not the user.
         source: Who asks. A request changes nothing that the owner declared.
+        stated: The options that the owner gave, by default all that are set. The declaration keeps its others.
+        other_format: The declared model that this one replaces, as another weight format of it.
         replica_id: The replica that a request loads, or whose instance it replaces by one with a longer context.
         tuned_keys: The options that come from `exo bench --tune`, and so are no part of the spec.
         dropped_drafts: See `Placement`.
@@ -50,11 +52,17 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
     keep_alive_seconds: int | None = Field(default=None, ge=1)
     is_default_context: bool = False
     source: Source = Source.REQUEST
+    stated: tuple[OptionKey, ...] | None = None
+    other_format: ModelName | None = None
     replica_id: Identifier | None = None
     tuned_keys: tuple[str, ...] = ()
     takes_turns: bool = False
     dropped_drafts: Annotated[Fallback | None, stored_as("dropped_head")] = None
     has_float32_cache: bool = False
+
+    @property
+    def is_declaring(self) -> bool:
+        return self.source is Source.OWNER
 
 
 class DeclareModels(FrozenModel):
@@ -63,39 +71,45 @@ class DeclareModels(FrozenModel):
     Attributes:
         n_unloaded: How many replicas need not run, by the position of their spec.
         prune: Also delete every other model, and the adopted replicas of these.
-        other_formats: The models that are only other weight formats of listed ones.
+        dropped_ids: The models to delete unless they are listed, such as the other weight formats of listed ones.
         adopted_ids: The adopted placements that the file lists.
-        restores: The number of the revision that has these specs, for an undo.
+        restores: For an undo, the revision that each model goes back to, or None if it had none.
     """
 
     type: Literal["DeclareModels"] = "DeclareModels"
     specs: tuple[ModelSpec, ...]
     n_unloaded: dict[int, Annotated[int, Field(ge=1)]] = Field(default_factory=dict[int, int])
     prune: bool = False
-    other_formats: tuple[ModelName, ...] = ()
+    dropped_ids: tuple[ModelName, ...] = ()
     adopted_ids: tuple[Identifier, ...] = ()
-    restores: int | None = None
+    restores: dict[ModelName, int | None] = Field(default_factory=dict[str, int | None])
 
 
 class DeleteInstance(FrozenModel):
-    """Delete an instance and its placement. The ID may be that of an instance that was lost, replaced or unloaded.
+    """Delete an instance and its replica. The ID may be that of an instance that was lost, replaced or unloaded.
 
-    With `unload`, the replica is unloaded as if it had timed out. With `drain`, its running requests finish first.
+    Attributes:
+        unload: Unload the replica instead, as if it had timed out. With `cancel`, its requests do not load it again.
+        drain: Let its running requests finish first.
+        all_replicas: Do the same to every replica of its model, except the adopted ones.
+        batch_id: Shared by the deletions that one command of the owner makes.
     """
 
     type: Literal["DeleteInstance"] = "DeleteInstance"
     instance_id: Identifier
     unload: bool = False
+    cancel: bool = False
     drain: bool = False
+    all_replicas: bool = False
+    batch_id: Identifier | None = None
 
 
 class SetKeepAlive(FrozenModel):
-    """Set an instance's idle timeout; None disables it. With `is_declared`, set that of its spec too."""
+    """Set an instance's idle timeout; None disables it. Its declaration stays as it is."""
 
     type: Literal["KeepInstance"] = "KeepInstance"
     instance_id: Identifier
     keep_alive_seconds: int | None = Field(default=None, ge=1)
-    is_declared: bool = False
 
 
 class ReconfigureInstance(FrozenModel):

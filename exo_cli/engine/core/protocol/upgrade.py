@@ -8,12 +8,16 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
+from exo_cli.engine.core.declaration_reducer import sort_declarations
 from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol.implicit_revisions import IMPLICIT_HANDLERS
 from exo_cli.engine.core.protocol.upgrade_placements import (
     complete_declaration,
     keep_constraints,
+    name_revision,
     restore_owner,
     upgrade_event,
+    upgrade_revisions,
     upgrade_snapshot,
 )
 from exo_cli.engine.core.state import N_EPOCH_TAGS, State
@@ -27,6 +31,7 @@ UNCHANGED_SINCE_FORMAT: Final[Mapping[str, int]] = {
 }
 """The events that fill most of a log. From these formats on, a reader can skip their upgrade."""
 
+_IMPLICIT_TYPES = {event_type.__name__ for event_type in IMPLICIT_HANDLERS}
 _NETWORK_ERROR = re.compile(r"rank \d+ (has lost|cannot join the ring|waited \S+ s for its group)")
 _DEFECT_BY_MESSAGE = {
     "the model produced NaN or infinite logits": "nan_logits",
@@ -97,11 +102,22 @@ def _upgrade_format_9(document: JsonObject) -> None:
         upgrade_snapshot(document)
 
 
+def _upgrade_format_10(document: JsonObject) -> None:
+    """Mark the events that implied revisions, and give a snapshot's current revisions their specs."""
+    if document.get("type") in _IMPLICIT_TYPES:
+        document.setdefault("is_implicit", True)
+    is_snapshot = "type" not in document
+    declarations = document.get("declarations", {})
+    for declaration in declarations.values() if is_snapshot else declarations:
+        upgrade_revisions(declaration, is_snapshot=is_snapshot)
+
+
 _UPGRADES: Final[Mapping[int, Callable[[JsonObject], None]]] = {
     1: _upgrade_format_1,
     5: _upgrade_format_5,
     8: _upgrade_format_8,
     9: _upgrade_format_9,
+    10: _upgrade_format_10,
 }
 
 
@@ -130,7 +146,8 @@ def complete_state(state: State, log_format: int) -> None:
     """
     if log_format >= 10:  # Its records state the declarations, the roster and the cordons in full.
         for model_id, declaration in state.declarations.items():
-            state.declarations[model_id] = restore_owner(declaration)
+            state.declarations[model_id] = name_revision(restore_owner(declaration))
+        sort_declarations(state)
         return
 
     for model_id, declaration in list(state.declarations.items()):

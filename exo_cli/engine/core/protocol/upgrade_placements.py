@@ -1,6 +1,6 @@
-"""Turn the desired state of formats 1 to 9 into declarations.
+"""Turn the desired state of older formats into today's declarations.
 
-Those formats kept a placement's constraints in its instance, and had separate tables of pending and saved placements.
+Formats 1 to 9 kept a placement's constraints in its instance, and had separate tables of pending and saved placements.
 Only format 9 had declarations, with one spec each and lists of placement IDs.
 """
 
@@ -48,7 +48,7 @@ def _split_instance(instance: JsonObject) -> JsonObject:
     if placement.get("is_auto"):
         spec = spec.amend(strategy=AUTO_STRATEGY)
     source = Source.OWNER if placement.get("is_saved") else Source.REQUEST
-    return {"instance": stripped, "spec": spec.model_dump(mode="json"), "source": source.value}
+    return {"instance": stripped, "spec": spec.model_dump(mode="json"), "source": source.value, "is_implicit": True}
 
 
 def _upgrade_declaration(old: JsonObject, saved: Sequence[JsonObject]) -> JsonObject:
@@ -127,7 +127,7 @@ def upgrade_snapshot(snapshot: JsonObject) -> None:
         fold_event(state, InstanceDeleted(instance_id=created.instance.instance_id, reason=DeleteReason.IDLE), 0, None)
     for old in snapshot.get("declarations", {}).values():
         if old["spec"].get("replicas", 1) or old.get("rollout", {}).get("obsolete_ids"):
-            declared = {"type": "ModelsDeclared", "declarations": [old]}
+            declared = {"type": "ModelsDeclared", "is_implicit": True, "declarations": [old]}
             upgrade_event(declared)
             event_record = ModelsDeclared.model_validate(declared)
             fold_event(state, event_record, 0, None)
@@ -135,6 +135,22 @@ def upgrade_snapshot(snapshot: JsonObject) -> None:
             stored = state.declarations[declaration.model_id]
             state.declarations[stored.model_id] = copy_with(stored, {"error_message": declaration.error_message})
     snapshot["declarations"] = state.dump()["declarations"]
+
+
+def upgrade_revisions(declaration: JsonObject, *, is_snapshot: bool) -> None:
+    """Upgrade a declaration of format 10, whose current revision had its specs only in the groups."""
+    current = declaration.get("revision", {})
+    if is_snapshot and "is_abandoned" in current and current["number"]:
+        groups = [Group.model_validate(group) for group in declaration["groups"]]
+        current["specs"] = [group.spec.model_dump(mode="json") for group in groups if group.is_declared]
+    for revision in (*declaration.get("history", ()), current):
+        revision.pop("is_abandoned", None)
+
+
+def name_revision(declaration: Declaration) -> Declaration:
+    """Give the current revision of format 10 the ID of its command. A deletion had none of its own."""
+    declaration_id = "" if declaration.revision.action == "delete" else declaration.declaration_id
+    return declaration.update_revisions([declaration.revision.number], declaration_id=declaration_id)
 
 
 def _build_unloaded_group(spec: ModelSpec) -> Group:
@@ -180,7 +196,8 @@ def restore_owner(declaration: Declaration) -> Declaration:
     if not declaration.is_rebuilt or declaration.specs:
         return declaration
     groups = (group if group.spec.reschedule else _complete_group(group) for group in declaration.groups)
-    return copy_with(declaration, {"groups": tuple(groups)})
+    declaration = copy_with(declaration, {"groups": tuple(groups)})
+    return declaration.update_revisions([declaration.revision.number], specs=declaration.specs)
 
 
 def complete_declaration(state: State, declaration: Declaration) -> Declaration:
@@ -197,6 +214,11 @@ def complete_declaration(state: State, declaration: Declaration) -> Declaration:
         copy_with(each.spec, {"replicas": len(each.replicas)}) for each in groups if not each.spec.replicas
     )
     history = (Revision(number=1, specs=obsolete),) if obsolete and not declaration.error_message else ()
-    revision = Revision(number=len(history) + 1, node_id=state.master or None, has_answered=not declaration.is_rolling)
+    revision = Revision(
+        number=len(history) + 1,
+        specs=tuple(group.spec for group in groups if group.is_declared),
+        node_id=state.master or None,
+        has_answered=not declaration.is_rolling,
+    )
     updates = {"groups": tuple(groups), "history": history, "revision": revision}
     return copy_with(declaration, updates | {"declaration_id": "", "ancestor_ids": (), "since": None})

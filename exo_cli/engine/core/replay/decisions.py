@@ -9,10 +9,10 @@ from exo_cli.engine.core.events import (
     InstanceCreated,
     InstanceDeleted,
     InstanceTerminating,
-    ModelsDeclared,
     PlacementDeleted,
     PlacementRestored,
     RecoveryDecided,
+    RevisionFailed,
 )
 from exo_cli.engine.core.reducer import fold_event
 from exo_cli.engine.core.replay.history import describe_event
@@ -51,8 +51,8 @@ def _iter_steps(state: State, timers: Timers) -> Iterator[tuple[str, str]]:
 def _list_changed_models(state: State, event: Event) -> list[str]:
     """Return the models that an event acts on. One that only notes an obstacle acts on none."""
     match event:
-        case ModelsDeclared():
-            return [declaration.model_id for declaration in event.declarations]
+        case RevisionFailed():
+            return [event.model_id]
         case InstanceCreated() | PlacementRestored():
             return [event.instance.served_card.model_id]
         case InstanceTerminating() | InstanceDeleted() | RecoveryDecided() if event.instance_id in state.instances:

@@ -35,6 +35,7 @@ from exo_cli.engine.core.events import (
     PlacementRestored,
     Record,
     RecoveryDecided,
+    RevisionFailed,
     RolloutUpdated,
     RunnerStatusUpdated,
     SuccessorNamed,
@@ -156,7 +157,7 @@ def iter_related_entities(state: State, event: Event) -> Iterator[EntityKey]:
             yield "node", event.master
         case VotersChanged():
             yield from (("node", node_id) for node_id in event.voters)
-        case ModelsDeclared() | RolloutUpdated():
+        case ModelsDeclared() | RevisionFailed() | RolloutUpdated():
             yield from _iter_declared_models(event)
         case MajorityRequired() | TuningSaved() | InstancesYielding():
             pass
@@ -169,8 +170,8 @@ def _iter_new_task_entities(event: TaskCreated) -> Iterator[EntityKey]:
         yield "runner", runner_id
 
 
-def _iter_declared_models(event: ModelsDeclared | RolloutUpdated) -> Iterator[EntityKey]:
-    if isinstance(event, RolloutUpdated):
+def _iter_declared_models(event: ModelsDeclared | RevisionFailed | RolloutUpdated) -> Iterator[EntityKey]:
+    if not isinstance(event, ModelsDeclared):
         yield "model", event.model_id
     else:
         yield from (("model", declaration.model_id) for declaration in event.declarations)
@@ -220,7 +221,7 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False, is_v
             return _describe_deletion(state, event)
         case InstancesYielding():
             return f"instances that yield to a queued model: {', '.join(event.instance_ids) or 'none'}"
-        case ModelsDeclared() | RolloutUpdated() | TuningSaved():
+        case ModelsDeclared() | RevisionFailed() | RolloutUpdated() | TuningSaved():
             return _describe_model_event(state, event)
         case KeepAliveChanged(keep_alive_seconds=seconds):
             duration = "until it is deleted" if seconds is None else f"for {seconds} s when idle"
@@ -304,13 +305,15 @@ def _describe_recovery(event: RecoveryDecided) -> str:
     return "; ".join([decision, *(limit.describe(limit.node_id) for limit in event.limits)])
 
 
-def _describe_model_event(state: State, event: ModelsDeclared | RolloutUpdated | TuningSaved) -> str:
+def _describe_model_event(state: State, event: ModelsDeclared | RevisionFailed | RolloutUpdated | TuningSaved) -> str:
     if isinstance(event, TuningSaved):
         tuning = event.tuning
         text = f"{tuning.model_id} tuned on {', '.join(tuning.node_ids)}: {tuning.options.format() or 'defaults'}"
         return f"{text}; it is faster on {', '.join(tuning.faster_node_ids)}" if tuning.faster_node_ids else text
     if isinstance(event, ModelsDeclared):
         return "; ".join(_describe_declaration(state, each) for each in event.declarations)
+    if isinstance(event, RevisionFailed):
+        return f"revision {event.numbers[0]} of {event.model_id} failed: {event.error_message}"
     if event.error_message:
         return f"rollout of {event.model_id} stopped: {event.error_message}"
     if event.obstacle:
@@ -321,7 +324,8 @@ def _describe_model_event(state: State, event: ModelsDeclared | RolloutUpdated |
 def _describe_declaration(state: State, declaration: Declaration) -> str:
     previous = state.declarations.get(declaration.model_id)
     verb = "reverted" if declaration.revision.action == "revert" else "declared"
-    if previous and previous.specs and (differences := compare_revisions(state, previous.specs, declaration.specs)):
+    old_specs = previous.revision.specs if previous else ()
+    if old_specs and (differences := compare_revisions(state, old_specs, declaration.specs)):
         return f"{verb} {declaration.model_id}: {format_differences(differences)}"
     return f"{verb} {declaration.model_id} with replicas = {declaration.n_replicas}"
 

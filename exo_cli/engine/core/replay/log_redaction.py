@@ -55,4 +55,5 @@ class LogRedactor:
 
 def _iter_ids(declaration: Declaration) -> Iterator[str]:
     yield declaration.declaration_id
+    yield declaration.revision.declaration_id
     yield from (replica.placement_id for _, replica in declaration.iter_replicas())

@@ -27,7 +27,7 @@ _ALIAS_PREFIXES: Final = {
     "node": "n", "node_id": "n", "master": "n", "successor": "n", "voters": "n", "sink": "n", "node_ids": "n",
     "nodes": "n", "origin": "n", "observer_id": "n", "peer_id": "n",
     "instance_id": "i", "subject": "i", "replaces": "i", "placement_id": "i", "instance_ids": "i", "yielding": "i",
-    "source_id": "i", "wanted_ids": "i", "obsolete_ids": "i", "bridge_id": "i",
+    "source_id": "i", "wanted_ids": "i", "obsolete_ids": "i", "bridge_id": "i", "absent_id": "i",
     "declaration_id": "d", "ancestor_ids": "d",
     "runner_id": "r",
     "task_id": "t", "cancelled_task_id": "t", "previous_task_id": "t",

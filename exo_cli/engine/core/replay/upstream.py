@@ -423,6 +423,7 @@ def _translate_deployment_placed(_: UpstreamTranslator, fields: Fields) -> Event
         instance_id=fields["instance_id"],
         placement=_make_placement(fields["instance_id"], fields["deployment_id"]),
         constraints=Constraints(),
+        is_implicit=True,
     )
 
 

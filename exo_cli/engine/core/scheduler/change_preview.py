@@ -5,9 +5,9 @@ from itertools import groupby
 from typing import NamedTuple
 
 from exo_cli.engine.core.declaration import Declaration, Group
+from exo_cli.engine.core.declaration_reducer import get_declaration
 from exo_cli.engine.core.desired_state import (
     desired_instances,
-    find_replica,
     model_placements,
     placement_status,
     serving_instances,
@@ -32,10 +32,10 @@ from exo_cli.engine.core.protocol.commands import DeclareModels
 from exo_cli.engine.core.reducer import fold_event
 from exo_cli.engine.core.runners import RunnerReady
 from exo_cli.engine.core.scheduler.converger import build_request
-from exo_cli.engine.core.scheduler.declarations import decide_declare, list_stated_keys
+from exo_cli.engine.core.scheduler.declarations import decide_declare
 from exo_cli.engine.core.scheduler.hosts import name_absent_hosts
 from exo_cli.engine.core.scheduler.marks import Mark, Need
-from exo_cli.engine.core.scheduler.model_specs import matches_spec
+from exo_cli.engine.core.scheduler.model_specs import list_guessed_keys, matches_spec
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.reconciler import reconcile
 from exo_cli.engine.core.scheduler.rollout import RolloutFailure, RolloutStep, plan_rollout
@@ -57,12 +57,13 @@ class EarlyDeletion(NamedTuple):
 
 
 class Preview(NamedTuple):
-    """The `state` once a command is declared, the models that it covers, and the course of their rollouts.
+    """The `state` once `command` is declared, the models that it covers, and the course of their rollouts.
 
     `model_ids` also has the models that the file drops, and `listed_ids` does not.
     `absent_hosts` has, by model ID, the machines without which a model's replicas do not all fit.
     """
 
+    command: DeclareModels
     state: State
     model_ids: list[str]
     listed_ids: list[str]
@@ -81,17 +82,34 @@ class Preview(NamedTuple):
 
 
 def preview_declaration(state: State, command: DeclareModels) -> Preview:
-    """Simulate a command. Raises InfeasibleError if its replicas do not fit, even without the obsolete ones."""
+    """Simulate a command. Raises InfeasibleError if its replicas do not fit, even without the obsolete ones.
+
+    The unloaded replicas of a spec that does not change are loaded only if they all fit.
+    """
+    try:
+        return _preview(state, command)
+    except InfeasibleError:
+        n_unloaded = dict(command.n_unloaded)
+        for position, spec in enumerate(command.specs):
+            groups = get_declaration(state, spec.model_id).declared_groups
+            if n_idle := sum(group.n_unloaded for group in groups if group.spec.is_same_version(spec)):
+                n_unloaded[position] = max(n_unloaded.get(position, 0), min(n_idle, spec.replicas))
+        if n_unloaded == command.n_unloaded:
+            raise
+    return _preview(state, copy_with(command, {"n_unloaded": n_unloaded}))
+
+
+def _preview(state: State, command: DeclareModels) -> Preview:
     state = state.copy()
     for event in decide_declare(state, command, "dry-run"):
         fold_event(state, event, state.index, None)
     dropped_ids = [key for key, each in state.declarations.items() if each.obsolete_ids]
-    dropped_ids = [key for key in dropped_ids if command.prune or key in command.other_formats]
+    dropped_ids = [key for key in dropped_ids if command.prune or key in command.dropped_ids]
     listed_ids = [spec.model_id for spec in command.specs if spec.model_id in state.declarations]
     model_ids = list(dict.fromkeys(listed_ids + dropped_ids))
     steps, absent_hosts = _plan_replicas(state, [state.declarations[model_id] for model_id in model_ids])
     early_deletions = predict_early_deletions(state) if any(step.evicted for step in steps) else []
-    return Preview(state, model_ids, listed_ids, steps, early_deletions, absent_hosts)
+    return Preview(command, state, model_ids, listed_ids, steps, early_deletions, absent_hosts)
 
 
 def _plan_replicas(state: State, declarations: Sequence[Declaration]) -> tuple[list[RolloutStep], dict[str, list[str]]]:
@@ -195,29 +213,34 @@ def _list_group_changes(
     before: State, after: State, declaration: Declaration, group: Group, *, is_dry_run: bool
 ) -> Iterator[rpc.Change]:
     spec, model_id = group.spec, declaration.model_id
+    previous = get_declaration(before, model_id)
+    idle_groups = [each for each in previous.declared_groups if each.n_unloaded]
+    idle = min(idle_groups, key=lambda each: not each.spec.has_same_options(spec), default=None)
+    idle_differences = compare_specs(before, idle.spec, spec, {*spec.stated, *idle.spec.stated}) if idle else []
+    n_returning = idle.n_unloaded if idle and not idle_differences else 0
     running_ids = [each.placement_id for each in group.replicas if each.placement_id in declaration.wanted_ids]
     for n_existing, placement_id in enumerate(running_ids):
-        old = placement_status(before, placement_id).latest_instance
-        new = placement_status(after, old.instance_id if old else placement_id).latest_instance
-        if old is None:
-            instance_id = None if is_dry_run else new.instance_id if new else placement_id
-            differences = _compare_counts(before, declaration)
-            reason = format_differences(differences) or f"{n_existing} of {spec.replicas} replicas match the file"
-            yield build_change("created", instance_id, model_id, reason, differences)
-        elif differences := _list_amendments(before, old, declaration, spec):
-            yield _change("changed", old, format_differences(differences), differences)
-        else:
-            yield _change("unchanged", old, None)
+        if old := placement_status(before, placement_id).latest_instance:
+            differences = _list_amendments(before, old, spec)
+            yield _change("changed" if differences else "unchanged", old, format_differences(differences), differences)
+            continue
+        new = placement_status(after, placement_id).latest_instance
+        instance_id = None if is_dry_run else new.instance_id if new else placement_id
+        if n_returning:  # Loading it again changes nothing that is declared.
+            n_returning -= 1
+            yield build_change("unchanged", instance_id, model_id, None)
+            continue
+        differences = [*_compare_counts(before, declaration), *idle_differences]
+        reason = format_differences(differences) or f"{n_existing} of {spec.replicas} replicas match the file"
+        yield build_change("created", instance_id, model_id, reason, differences)
     if running_ids:
         return
-    differences = _compare_counts(before, declaration)
-    unloaded = find_replica(before, group.replicas[0].placement_id)
-    if unloaded is None:
+    differences = [*_compare_counts(before, declaration), *idle_differences]
+    if idle is None:
         yield build_change("created", None, model_id, "unloaded until a request comes", differences)
         return
-    differences += compare_specs(before, unloaded.spec, spec, {*spec.stated, *unloaded.spec.stated})
     action = "changed" if differences else "unchanged"
-    yield build_change(action, unloaded.placement_id, model_id, format_differences(differences) or None, differences)
+    yield build_change(action, group.replicas[0].placement_id, model_id, format_differences(differences), differences)
 
 
 def _compare_counts(state: State, declaration: Declaration) -> list[rpc.Difference]:
@@ -227,32 +250,17 @@ def _compare_counts(state: State, declaration: Declaration) -> list[rpc.Differen
     return [] if n_old == declaration.n_replicas else [{"key": "replicas", "old": n_old, "new": declaration.n_replicas}]
 
 
-def _list_amendments(
-    state: State, instance: Instance, declaration: Declaration, spec: ModelSpec
-) -> list[rpc.Difference]:
-    """Return what changes for a retained instance, which needs no reload."""
+def _list_amendments(state: State, instance: Instance, spec: ModelSpec) -> list[rpc.Difference]:
+    """Return what changes for a retained instance's spec, which needs no reload."""
     old = spec_of(state, instance)
     keys = {"reschedule", "nodes", "min_nodes", "layers", "strategy", "keep_alive_seconds", "pin"}
-    keys &= list_stated_keys(declaration, old, spec)
-    if state.declarations[declaration.model_id].is_rebuilt:
-        keys -= _list_unrecorded_keys(state, instance)
-    values = {
-        "strategy": old.strategy or instance.strategy,
-        "keep_alive_seconds": instance.keep_alive_seconds,
-        "pin": instance.is_pinned,
-    }
-    return compare_options(state, copy_with(old, values), spec, keys)
+    keys &= {*old.stated, *spec.stated}
+    keys -= list_guessed_keys(state, instance)
 
+    def fill_defaults(each: ModelSpec) -> ModelSpec:
+        return copy_with(each, {"strategy": each.strategy or instance.strategy, "pin": bool(each.pin)})
 
-def _list_unrecorded_keys(state: State, instance: Instance) -> set[str]:
-    """Return the constraints that a file may have had before format 9, when a matching instance did not record them."""
-    if state.declarations[instance.served_card.model_id].is_exclusive:
-        return set()
-    spec = spec_of(state, instance)
-    keys = {"nodes", "min_nodes", "layers"} - {*spec.stated}
-    if spec.min_nodes == len(instance.shards):  # Format 1 has only this count.
-        keys.add("min_nodes")
-    return keys
+    return compare_options(state, fill_defaults(old), fill_defaults(spec), keys)
 
 
 def _explain_deletion(state: State, instance: Instance, declaration: Declaration) -> tuple[str, list[rpc.Difference]]:
@@ -261,6 +269,10 @@ def _explain_deletion(state: State, instance: Instance, declaration: Declaration
     if declaration.specs and not any(matches_spec(state, instance, spec) for spec in declaration.specs):
         differences = min((list_differences(state, instance, spec) for spec in declaration.specs), key=len)
         return format_differences(differences) or "runs outside its nodes", differences
+    old = spec_of(state, instance)
+    if declaration.specs and not any(old.can_stand_for(spec) for spec in declaration.specs):
+        differences = min((compare_options(state, old, spec, old.stated) for spec in declaration.specs), key=len)
+        return format_differences(differences), differences
     if has_failed_permanently(state, instance):
         return "has failed", []
     differences = _compare_counts(state, declaration)
@@ -281,6 +293,6 @@ def build_change(
         "instance_id": instance_id,
         "model": model_id,
         "action": action,
-        "why": reason,
+        "why": reason or None,
         "differences": [*differences],
     }

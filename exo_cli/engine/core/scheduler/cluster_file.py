@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Mapping
 
-from exo_cli.engine.core.declaration import Group, Replica
+from exo_cli.engine.core.declaration import Declaration, Replica
 from exo_cli.engine.core.desired_state import (
     desired_instances,
     is_obsolete,
@@ -27,21 +27,30 @@ def format_cluster_file(state: State, fixed_slots: Mapping[str, bool]) -> list[s
 def _format_models(state: State) -> list[str]:
     declarations = sorted(state.declarations.values(), key=lambda each: each.model_id)
     # Models are placed in this order, so those that have less choice come first.
-    declarations.sort(key=lambda each: not any(spec.nodes for spec in each.specs))
-    groups = [group for declaration in declarations for group in declaration.groups if group.is_declared]
-    tables = [format_model_table(_describe_group(state, group)) for group in groups]
+    declarations.sort(key=lambda each: not any(spec.nodes for spec in each.revision.specs))
+    specs = [spec for declaration in declarations for spec in declaration.revision.specs]
+    counts = [count for declaration in declarations for count in _count_unloaded(state, declaration)]
+    tables = [format_model_table(_describe_spec(state, spec)) for spec in specs]
     n_tables = Counter(header for header, *_ in tables)
     lines = list[str]()
-    for group, (header, replicas, *options) in zip(groups, tables, strict=True):
-        n_unloaded = sum(_is_unloaded(state, replica) for replica in group.replicas if not replica.is_obsolete)
+    for n_unloaded, (header, replicas, *options) in zip(counts, tables, strict=True):
         unloaded = [f"unloaded = {n_unloaded}"] if n_unloaded else []
         lines += ["", f"[{header}]" if n_tables[header] > 1 else header, replicas, *unloaded, *options]
     return lines
 
 
-def _describe_group(state: State, group: Group) -> ModelSpec:
-    """Return a group's spec with the current names of its nodes. It states the engine unless that can only be mlx."""
-    spec = group.spec
+def _count_unloaded(state: State, declaration: Declaration) -> list[int]:
+    """Return how many replicas of each of the owner's specs do not run. A failed revision has no replicas to count."""
+    if declaration.revision.error_message:
+        return [0] * len(declaration.revision.specs)
+    return [
+        sum(_is_unloaded(state, replica) for replica in group.replicas if not replica.is_obsolete)
+        for group in declaration.declared_groups
+    ]
+
+
+def _describe_spec(state: State, spec: ModelSpec) -> ModelSpec:
+    """Return a spec with the current names of its nodes. It states the engine unless that can only be mlx."""
     has_choice = spec.engine != "mlx" or spec.model_card.source == "gguf"
     stated = (*spec.stated, "engine") if has_choice else spec.stated
     return copy_with(spec, {"stated": stated, "node_names": host_names(state, spec.nodes)})

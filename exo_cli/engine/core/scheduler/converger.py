@@ -1,6 +1,6 @@
 """Plan the next step of the rollouts.
 
-A step reverts a version that does not work, creates the replicas that fit, drains the obsolete ones whose memory the
+A step marks a revision that does not work, creates the replicas that fit, drains the obsolete ones whose memory the
 next one needs, or drains them all once every wanted replica serves.
 """
 
@@ -30,7 +30,7 @@ from exo_cli.engine.core.scheduler.rollout import RolloutFailure, RolloutStep, m
 from exo_cli.engine.core.scheduler.tuning import apply_tuning
 from exo_cli.engine.core.state import State, is_serving
 
-_MAX_PLANNED_REPLICAS = 8
+MAX_PLANNED_REPLICAS = 8
 """How many replicas one step looks ahead. Planning holds up the master."""
 
 
@@ -56,8 +56,9 @@ def plan_rollouts(state: State, _mark: Mark) -> Step:
     return plan_revert(state) or retirements or _place_replicas(state, running)
 
 
-def _update(declaration: Declaration, **updates: object) -> RolloutUpdated:
-    keys = ("model_id", "wanted_ids", "obsolete_ids", "bridge_id", "obstacle", "error_message")
+def update_rollout(declaration: Declaration, **updates: object) -> RolloutUpdated:
+    """Return the event that changes some fields of a model's rollout."""
+    keys = ("model_id", "wanted_ids", "obsolete_ids", "bridge_id", "obstacle")
     return RolloutUpdated.model_validate({key: getattr(declaration, key) for key in keys} | updates)
 
 
@@ -84,7 +85,7 @@ def _place_replicas(state: State, running: Sequence[Declaration]) -> Step:
     """Create the next replicas that fit, or else make room for the first. Log any change in what blocks the others."""
     steps, obstacles, obsolete = _plan_needs(state, running)
     updates: list[Event] = [
-        _update(declaration, obstacle=obstacles.get(declaration.model_id))
+        update_rollout(declaration, obstacle=obstacles.get(declaration.model_id))
         for declaration in running
         if declaration.unplaced_ids and declaration.obstacle != obstacles.get(declaration.model_id)
     ]
@@ -136,7 +137,7 @@ def _plan_needs(
     obsolete = [each for each in state.instances.values() if each.is_terminating or each.placement_id in obsolete_ids]
     obstacles = dict[str, str]()
     while True:
-        planned = needs[:_MAX_PLANNED_REPLICAS]
+        planned = needs[:MAX_PLANNED_REPLICAS]
         outcome = plan_rollout(state, [need.request for need in planned], obsolete)
         if not isinstance(outcome, RolloutFailure):
             return list(zip(planned, outcome, strict=True)), obstacles, obsolete
@@ -232,7 +233,7 @@ def _plan_stand_in(
         if need.spec is spec and need.placement_id in declaration.unplaced_ids and is_as_planned:
             return [FirstInstance(need.placement_id, spec, plan)]
     bridge_id = new_replica_id(state, "bridge", declaration.model_id, str(state.index))
-    return [_update(declaration, bridge_id=bridge_id), FirstInstance(bridge_id, spec, plan)]
+    return [update_rollout(declaration, bridge_id=bridge_id), FirstInstance(bridge_id, spec, plan)]
 
 
 def _keep_bridge(declaration: Declaration) -> Step:
@@ -244,5 +245,7 @@ def _keep_bridge(declaration: Declaration) -> Step:
     wanted_ids = [key for key in declaration.wanted_ids if key != unplaced.placement_id]
     obsolete_ids = [key for key in declaration.obsolete_ids if key != declaration.bridge_id]
     return [
-        _update(declaration, wanted_ids=(*wanted_ids, declaration.bridge_id), obsolete_ids=obsolete_ids, bridge_id=None)
+        update_rollout(
+            declaration, wanted_ids=(*wanted_ids, declaration.bridge_id), obsolete_ids=obsolete_ids, bridge_id=None
+        )
     ]

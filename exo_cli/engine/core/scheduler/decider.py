@@ -57,6 +57,7 @@ from exo_cli.engine.core.scheduler import (
     drainer,
     instances,
     link_tracker,
+    model_commands,
     partition_merge,
     pause,
     reconciler,
@@ -106,11 +107,11 @@ def decide(state: State, command: Command, command_id: str, busy: Collection[str
 def _dispatch(state: State, command: Command, command_id: str, busy: Collection[str]) -> Decision:  # noqa: C901
     match command:
         case PlaceInstance():
-            return instances.decide_place(state, command, command_id, busy)
+            return model_commands.decide_place(state, command, command_id, busy)
         case DeclareModels():
             return declarations.decide_declare(state, command, command_id)
         case DeleteInstance():
-            return instances.decide_delete(state, command)
+            return model_commands.decide_delete(state, command, command_id)
         case SetKeepAlive():
             return instances.decide_keep_alive(state, command)
         case ReconfigureInstance() | ReloadInstance():
@@ -228,14 +229,15 @@ def _decide_node_lost(state: State, report: ReportNodeLost) -> Decision:
 
 
 def _retire_node(state: State, node_id: str) -> Iterator[Event]:
-    """Yield the events that end a departed node's cordon and limits, and forget the models that only it stored."""
+    """Yield the events that end a departed node's cordon and limits, and forget the paths of requests' models on it."""
     is_cordoned = node_id in state.cordons
     if is_cordoned or any(limit.node_id == node_id for limit in state.memory_limits):
         generation = state.cordon_generation(node_id) + is_cordoned
         yield NodeUncordoned(node_id=node_id, resets_limits=True, generation=generation)
     for view in absent_replicas(state):
         last = view.replica.last_instance
-        if last and last.node_ids == (node_id,) and any(card.origin == node_id for card in view.spec.cards):
+        is_local = last and last.node_ids == (node_id,) and any(card.origin == node_id for card in view.spec.cards)
+        if is_local and not view.is_declared:
             yield PlacementDeleted(placement_id=view.placement_id, reason=DeleteReason.NODE_LOST)
 
 

@@ -88,7 +88,7 @@ def list_failure_hints(state: State, instance: Instance, *, is_retried: bool = F
     if failure.cause is FailureCause.FILE_CHANGED and instance.model_card.path:  # A local model cannot be fetched.
         place = format_place_command(restore_command(state, instance), instance.model_card.path)
         advice = f"this loads {failure.path} as it is now: run it where the model was placed"
-        return [Hint(f"exo delete {instance.instance_id} && {place}", advice)]
+        return [Hint(place, advice)]
     templates = _list_specific_hints(state, instance, failure)
     if not templates and not is_retried:
         templates = (_LOGS_THEN_RETRY,) if failure.runner_id else (_RETRY,)

@@ -6,7 +6,7 @@ A placement is pending while it has lost its instance. A member is a node that i
 from collections.abc import Sequence
 from itertools import zip_longest
 
-from exo_cli.engine.core.declaration import Declaration, Group, PendingPlacement, Replica
+from exo_cli.engine.core.declaration import Declaration, Group, PendingPlacement, Replica, Revision
 from exo_cli.engine.core.desired_state import iter_replicas, placement_status, spec_of
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.frozen import copy_with
@@ -106,7 +106,8 @@ def select_local_models(state: State, node_id: str) -> dict[str, Declaration]:
             spec = copy_with(view.spec, {"pin": None})  # A pin would keep the memory from the next command.
             replica = Replica(placement_id=view.placement_id, status="unloaded", last_instance=instance)
             group = Group(spec=spec).with_replicas([replica])
-            declarations[spec.model_id] = Declaration(model_id=spec.model_id, groups=(group,))
+            revision = Revision(number=1, specs=(group.spec,), node_id=node_id)
+            declarations[spec.model_id] = Declaration(model_id=spec.model_id, groups=(group,), revision=revision)
     return declarations
 
 

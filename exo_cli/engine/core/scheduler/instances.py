@@ -1,15 +1,13 @@
-"""The commands that take effect at once (place, delete and restart), and the events that create and end an instance."""
+"""The commands that act on an instance at once, such as a load, and the events that create and end one."""
 
 from collections.abc import Collection, Sequence
 
-from exo_cli.engine.core.declaration import Source
+from exo_cli.engine.core.declaration_reducer import get_declaration
 from exo_cli.engine.core.desired_state import (
     find_replica,
-    placement_id_of,
     placement_instances,
     placement_status,
     replica_of,
-    spec_of,
 )
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import (
@@ -26,12 +24,11 @@ from exo_cli.engine.core.events import (
     RunnerStatusUpdated,
     TaskStatusUpdated,
 )
-from exo_cli.engine.core.ids import derive_instance_id, instance_id_from_runner_id
+from exo_cli.engine.core.ids import derive_instance_id
 from exo_cli.engine.core.instance import Instance, Placement
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.model_spec import ModelSpec
 from exo_cli.engine.core.placement import Plan, check_restart_memory, choose_plan, without_instances
-from exo_cli.engine.core.placement.command_line import file_values
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.eligibility import is_idle, is_in_use, prefer_not_draining
 from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions, find_blocking_instances
@@ -45,15 +42,15 @@ from exo_cli.engine.core.placement.refusal import (
 from exo_cli.engine.core.placement.replicas import satisfies_command
 from exo_cli.engine.core.placement.score import is_nearly_as_good
 from exo_cli.engine.core.protocol.commands import (
-    DeleteInstance,
     ForgetRunner,
     PlaceInstance,
     RestartInstance,
     SetKeepAlive,
 )
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown
+from exo_cli.engine.core.scheduler.edits import edit_declaration, without_replaced
 from exo_cli.engine.core.scheduler.hosts import follow_hosts
-from exo_cli.engine.core.scheduler.model_specs import describe_command, has_same_size, matches_spec, resize_spec
+from exo_cli.engine.core.scheduler.model_specs import describe_command, has_same_size
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, TaskStatus
 
@@ -62,6 +59,8 @@ Decision = tuple[Event, ...] | Rejection
 
 def find_existing_instance(state: State, command: PlaceInstance) -> Instance | None:
     """Return an instance that already satisfies the command, unless the command requires a new one."""
+    if command.is_declaring:
+        return edit_declaration(state, command).existing
     return None if command.new else next(iter(matching_instances(state, command)), None)
 
 
@@ -72,7 +71,8 @@ def matching_instances(state: State, command: PlaceInstance) -> list[Instance]:
     """
     placed = [instance for instance in state.instances.values() if satisfies_command(instance, command)]
     # `follow_hosts` returns a pending placement's lost instance, updated with the new IDs of hosts that have rejoined.
-    lost = (follow_hosts(state, pending) for pending in state.pending_placements.values())
+    replicas = get_declaration(state, (command.adapter or command.model_card).model_id).iter_replicas()
+    lost = (follow_hosts(state, replica.pending) for _, replica in replicas if replica.pending)
     return [
         *prefer_not_draining(state, placed),
         *(instance for instance in lost if satisfies_command(instance, command)),
@@ -87,6 +87,7 @@ def select_context(state: State, command: PlaceInstance) -> PlaceInstance:
     """
     if command.context_tokens is not None or find_existing_instance(state, command):
         return command
+    state = without_replaced(state, command)
     if command.takes_turns:  # The master may find them idle a moment later.
         state = without_instances(state, find_blocking_instances(state, command, busy=()))
     _, plan = choose_plan_with_evictions(state, command)
@@ -95,10 +96,10 @@ def select_context(state: State, command: PlaceInstance) -> PlaceInstance:
     return copy_with(command, {"context_tokens": default_context_plan(plan).context_tokens, "is_default_context": True})
 
 
-def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Collection[str]) -> Decision:
-    """Return the events that place a model, evictions first. If a matching instance exists, reuse it instead."""
+def decide_load(state: State, command: PlaceInstance, command_id: str, busy: Collection[str]) -> Decision:
+    """Return the events that load a model, evictions first. If a matching instance exists, reuse it instead."""
     if existing := find_existing_instance(state, command):
-        return _amendment_events(state, existing, command)
+        return _raise_min_context(existing, command)
     if find_retried_placement(state, command, command_id):  # This command has already taken effect.
         return ()
     evicted, plan = plan_with_evictions(state, command, busy)
@@ -109,13 +110,12 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
     evictions = [event for each in others for event in deletion_events(state, each.instance_id, DeleteReason.EVICTED)]
     instance = plan.to_instance(command_id)
     placement = build_placement(command, instance, (predecessor or instance).placement_id)
-    spec, source = describe_command(state, command), command.source
+    spec = describe_command(state, command)
     view = find_replica(state, command.replica_id or "")
     if view and (predecessor or view.replica.status != "placed"):
         placement = copy_with(placement, {"is_resized": view.is_declared and not has_same_size(spec, view.spec)})
-        spec, source = view.spec, view.group.source
-    elif command.new and source is Source.OWNER:
-        spec = _find_spec_to_extend(state, instance, spec) or spec
+        spec = view.spec
+    absent_id = view.placement_id if view and view.replica.status != "placed" else None
     replaced_id = None
     if predecessor:
         replaced_id = predecessor.instance_id
@@ -125,23 +125,13 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
         placement = copy_with(placement, {"original_shards": instance.shards})  # As after any replacement in place.
         replaced = deletion_events(state, replaced_id, DeleteReason.MOVED)
     instance = copy_with(instance, {"placement": placement, "replaces": replaced_id})
-    return *evictions, *creation_events(state, instance, spec, source), *replaced
+    return *evictions, *creation_events(state, instance, spec, absent_id), *replaced
 
 
 def find_predecessor(state: State, command: PlaceInstance) -> Instance | None:
     """Return the instance that a request's command replaces. A pinned one keeps its options."""
     instances = placement_instances(state, command.replica_id) if command.replica_id else []
     return next((each for each in reversed(instances) if each.is_evictable and not each.is_terminating), None)
-
-
-def _find_spec_to_extend(state: State, instance: Instance, own: ModelSpec) -> ModelSpec | None:
-    """Return the declared spec of which `exo place --new` has made a replica, if it states nothing else."""
-    declaration = state.declarations.get(own.model_id)
-    for spec in declaration.specs if declaration else ():
-        has_own_values = file_values(spec, own.stated) == file_values(own) and bool(spec.pin) == bool(own.pin)
-        if has_own_values and matches_spec(state, instance, spec):
-            return spec
-    return None
 
 
 def build_placement(command: PlaceInstance, instance: Instance, placement_id: str) -> Placement:
@@ -157,40 +147,14 @@ def build_placement(command: PlaceInstance, instance: Instance, placement_id: st
     )
 
 
-def _amendment_events(state: State, instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
-    """Return the events that make a reused instance the owner's, pin it, or raise its minimum context length.
-
-    If exo chose the instance's context length, then a replacement may get a shorter one, but never below this minimum.
-    """
+def _raise_min_context(instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
+    """Return the event that keeps a context which exo chose from shrinking below what a request needs."""
     placement = instance.placement
-    updates = dict[str, object]()
-    if placement.default_context_tokens and command.context_tokens and not command.is_default_context:
-        updates["min_context_tokens"] = max(command.context_tokens, placement.min_context_tokens)
-    spec = None
-    if command.source is Source.OWNER:
-        if command.pin is not None:
-            updates["pin"] = command.pin
-        if spec := _find_adopted_spec(state, instance, command):
-            updates["is_resized"] = not has_same_size(spec, ModelSpec.of(instance))
-    updated = copy_with(placement, updates)
-    events = list[Event]()
-    if spec and spec.keep_alive_seconds != instance.keep_alive_seconds:
-        events.append(KeepAliveChanged(instance_id=instance.instance_id, keep_alive_seconds=spec.keep_alive_seconds))
-    if spec or updated != placement:
-        source = Source.OWNER if spec else None
-        events.append(PlacementAdopted(instance_id=instance.instance_id, placement=updated, spec=spec, source=source))
-    return tuple(events)
-
-
-def _find_adopted_spec(state: State, instance: Instance, command: PlaceInstance) -> ModelSpec | None:
-    """Return what the owner declares by placing an instance that a request has shaped, or None for another."""
-    view = replica_of(state, instance)
-    if view is None or instance.is_adopted:
-        return None
-    own = describe_command(state, command)
-    if view.group.source is Source.REQUEST:
-        return copy_with(own, {key: getattr(instance, key) for key in ("model_card", "engine")})
-    return resize_spec(view.spec, own) if instance.placement.is_resized else None
+    n_tokens = 0 if command.is_default_context else command.context_tokens or 0
+    if not placement.default_context_tokens or n_tokens <= placement.min_context_tokens:
+        return ()
+    placement = copy_with(placement, {"min_context_tokens": n_tokens})
+    return (PlacementAdopted(instance_id=instance.instance_id, placement=placement),)
 
 
 def find_retried_placement(state: State, command: PlaceInstance, command_id: str) -> str | None:
@@ -201,10 +165,13 @@ def find_retried_placement(state: State, command: PlaceInstance, command_id: str
 
 
 def creation_events(
-    state: State, instance: Instance, spec: ModelSpec | None = None, source: Source = Source.REQUEST
+    state: State, instance: Instance, spec: ModelSpec | None = None, absent_id: str | None = None
 ) -> tuple[Event, ...]:
     """Return the events that create an instance, after resetting its failed downloads. A new replica needs a `spec`."""
-    return (*_retry_download_events(state, instance), InstanceCreated(instance=instance, spec=spec, source=source))
+    return (
+        *_retry_download_events(state, instance),
+        InstanceCreated(instance=instance, spec=spec, absent_id=absent_id),
+    )
 
 
 def check_reservations(state: State, events: Sequence[Event]) -> Rejection | None:
@@ -270,37 +237,16 @@ def decide_keep_alive(state: State, command: SetKeepAlive) -> Decision:
     """Return the event that updates an instance's keep-alive; none if it is unchanged, or has nothing to unload."""
     instance = placement_status(state, command.instance_id).latest_instance
     if instance is None:
-        return _reject_unknown_instance(command.instance_id)
+        return reject_unknown_instance(command.instance_id)
     seconds = command.keep_alive_seconds
-    changes_spec = command.is_declared and spec_of(state, instance).keep_alive_seconds != seconds
-    if instance.is_adopted or (instance.keep_alive_seconds == seconds and not changes_spec):
+    if instance.is_adopted or instance.keep_alive_seconds == seconds:
         return ()
-    return (KeepAliveChanged(instance_id=instance.instance_id, keep_alive_seconds=seconds, is_declared=changes_spec),)
+    return (KeepAliveChanged(instance_id=instance.instance_id, keep_alive_seconds=seconds),)
 
 
-def _reject_unknown_instance(instance_id: str) -> Rejection:
+def reject_unknown_instance(instance_id: str) -> Rejection:
+    """Build the rejection of a command whose instance does not exist."""
     return Rejection("not_found", f"instance {instance_id!a} not found", "exo runners", ExitCode.NOT_FOUND)
-
-
-def decide_delete(state: State, command: DeleteInstance) -> Decision:
-    """Return the events that delete an instance's placement, together with the instances that the placement has now.
-
-    Return no events if the instance is already deleted and still shutting down, and a rejection if it is not found.
-    """
-    # The named instance may have been replaced since, in which case this finds its replacement.
-    if instance := placement_status(state, command.instance_id).latest_instance:
-        if command.unload and instance.is_adopted:  # No request could bring it back.
-            message = f"cannot unload {instance.served_card.model_id}: another server runs it"
-            return Rejection("conflict", message, f"exo delete {instance.instance_id}", ExitCode.CONFLICT)
-        if command.drain:
-            return termination_events(state, instance.placement_id)
-        reason = DeleteReason.IDLE if command.unload else DeleteReason.REQUESTED
-        return placement_deletion_events(state, instance.placement_id, reason)
-    if absent := find_replica(state, placement_id_of(state, command.instance_id)):
-        return () if command.unload else (PlacementDeleted(placement_id=absent.placement_id),)
-    # The runners of a deleted instance stay in the state until they have shut down.
-    is_shutting_down = any(instance_id_from_runner_id(runner_id) == command.instance_id for runner_id in state.runners)
-    return () if is_shutting_down else _reject_unknown_instance(command.instance_id)
 
 
 def termination_events(state: State, placement_id: str) -> tuple[Event, ...]:
@@ -329,7 +275,7 @@ def deletion_events(state: State, instance_id: str, reason: DeleteReason) -> tup
     """
     status = TaskStatus.CANCELLED
     error = None
-    if reason is not DeleteReason.REQUESTED:
+    if not reason.cancels_requests:
         status = TaskStatus.FAILED
         error = reason.value  # hashed with the state, so a code rather than a sentence
     task_events = [
@@ -346,7 +292,7 @@ def decide_restart(state: State, command: RestartInstance) -> Decision:
     """Return the events that shut down an instance's runners and retry its failed downloads."""
     instance = state.instances.get(command.instance_id)
     if instance is None:
-        return _reject_unknown_instance(command.instance_id)
+        return reject_unknown_instance(command.instance_id)
     if (rejection := check_restart_memory(state, instance)) is not None:
         return rejection
     events: list[Event] = []

@@ -1,8 +1,8 @@
 """Translate between a group's spec, a placement command and an instance."""
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
-from exo_cli.engine.core.desired_state import ReplicaView, iter_replicas, placement_instances, replica_of, spec_of
+from exo_cli.engine.core.desired_state import ReplicaView, placement_instances, replica_of, spec_of
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.model_spec import CARD_KEYS, OPTION_KEYS, ModelSpec, has_other_weights
@@ -13,6 +13,9 @@ from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.hosts import follow_declared_hosts, host_names, without_retired_nodes
 from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.strategies import AUTO_STRATEGY
+
+SIZE_KEYS = ("context_tokens", "kv_bits")
+"""The options that a request may resize."""
 
 
 def build_spec(state: State, command: PlaceInstance, replicas: int, stated: Collection[str]) -> ModelSpec:
@@ -55,6 +58,17 @@ def matches_spec(state: State, instance: Instance, spec: ModelSpec) -> bool:
         and all(getattr(instance, key) == getattr(spec, key) for key in exact_keys)
         and not any(has_other_weights(getattr(instance, key), getattr(spec, key)) for key in CARD_KEYS)
     )
+
+
+def list_guessed_keys(state: State, instance: Instance) -> set[str]:
+    """Return the options of an instance's spec that an upgrade has guessed, because no log before format 9 had them."""
+    view = replica_of(state, instance)
+    if view is None or not view.declaration.is_rebuilt or view.declaration.is_exclusive:
+        return set()
+    keys = {"nodes", "min_nodes", "layers"} - {*view.spec.stated}
+    if view.spec.min_nodes == len(instance.shards):  # Format 1 has only this count.
+        keys.add("min_nodes")
+    return {*keys, "context_tokens"}  # The first formats do not say who chose it.
 
 
 def is_misplaced(state: State, instance: Instance, spec: ModelSpec) -> bool:
@@ -128,13 +142,7 @@ def load_command(state: State, view: ReplicaView) -> PlaceInstance:
 
 def has_same_size(one: ModelSpec | Instance, other: ModelSpec | Instance) -> bool:
     """Return whether the options that a request may resize are equal."""
-    return (one.context_tokens, one.kv_bits) == (other.context_tokens, other.kv_bits)
-
-
-def resize_spec(spec: ModelSpec, wanted: ModelSpec) -> ModelSpec | None:
-    """Return a spec with the context and cache that `wanted` states, or None if that changes nothing."""
-    resized = spec.amend(**{key: getattr(wanted, key) for key in ("context_tokens", "kv_bits") if key in wanted.stated})
-    return None if resized == spec else resized
+    return all(getattr(one, key) == getattr(other, key) for key in SIZE_KEYS)
 
 
 def undo_resize(state: State, instance: Instance) -> Instance:
@@ -170,13 +178,9 @@ def suits_request(state: State, instance: Instance, wishes: Mapping[str, object]
     return has_same_cache and bool(wishes.get("context_tokens") or instance.has_default_context)
 
 
-def find_replica_for_request(state: State, is_wanted: Callable[[ReplicaView], bool]) -> ReplicaView | None:
+def find_replica_for_request(state: State, views: Iterable[ReplicaView]) -> ReplicaView | None:
     """Return the replica whose options a request uses: that with the longest context, or else an absent one."""
-    candidates = [
-        view
-        for view in iter_replicas(state)
-        if not view.replica.is_obsolete and not view.spec.is_adopted and is_wanted(view)
-    ]
+    candidates = [view for view in views if not view.replica.is_obsolete and not view.spec.is_adopted]
 
     def rank(view: ReplicaView) -> tuple[int, bool, bool]:
         instances = (each for each in placement_instances(state, view.placement_id) if not each.is_terminating)

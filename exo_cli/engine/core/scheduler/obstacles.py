@@ -16,6 +16,7 @@ from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
 from exo_cli.engine.core.placement.command_line import format_place_command
 from exo_cli.engine.core.scheduler.converger import plan_rollouts
 from exo_cli.engine.core.scheduler.drainer import instances_on_node, plan_replacement
+from exo_cli.engine.core.scheduler.edits import list_reset_flags
 from exo_cli.engine.core.scheduler.hosts import follow_hosts, host_names, name_absent_hosts
 from exo_cli.engine.core.scheduler.marks import Mark, Need
 from exo_cli.engine.core.scheduler.model_specs import restore_command, widen_spec, without_node_constraints
@@ -173,7 +174,8 @@ def _lift_max_memory(node_id: str, state: State) -> State:
 
 def _suggest_other_options(state: State, lost: Instance) -> Hint:
     """Suggest placing a model without its node constraints if it then fits, and otherwise a dry run."""
-    command = copy_with(without_node_constraints(restore_command(state, lost)), {"new": True})
+    command = copy_with(without_node_constraints(restore_command(state, lost)), {"reschedule": True})
+    place = " ".join([format_place_command(command), *list_reset_flags(state, command)])
     plan = choose_plan(state, command)
     spec = widen_spec(state, lost)
     if isinstance(plan, Plan) and not plan.missing_bytes:
@@ -181,5 +183,5 @@ def _suggest_other_options(state: State, lost: Instance) -> Hint:
         if uses_other_nodes or spec.layers or len(plan.shards) < spec.min_nodes or not spec.reschedule:
             advice = "to drop the --nodes, --layers or --min-nodes that it was placed with"
             advice = advice if spec.reschedule else "to place it on another machine"
-            return Hint(f"{format_place_command(command)} && exo delete {lost.instance_id}", advice)
-    return Hint(f"{format_place_command(command)} --dry-run", "to see what fits")
+            return Hint(place, advice)
+    return Hint(f"{place} --dry-run", "to see what fits")

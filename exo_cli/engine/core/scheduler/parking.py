@@ -5,7 +5,6 @@ It is the only node of its log. The reducer wakes the parked replicas once the n
 
 from collections.abc import Iterator
 
-from exo_cli.engine.core.declaration import Source
 from exo_cli.engine.core.desired_state import find_replica, iter_replicas, placement_id_of
 from exo_cli.engine.core.events import DeleteReason, Event
 from exo_cli.engine.core.protocol.commands import (
@@ -32,6 +31,10 @@ def is_lasting(state: State, command: Command) -> bool:
     """Return whether the owner expects a command's effect to outlast the node."""
     if isinstance(command, DeleteInstance):
         view = find_replica(state, placement_id_of(state, command.instance_id))
-        return view is not None and view.is_declared and not command.unload
-    is_declared = isinstance(command, PlaceInstance) and command.source is Source.OWNER
+        return (
+            view is not None
+            and not command.unload
+            and (view.is_declared or (command.all_replicas and bool(view.declaration.specs)))
+        )
+    is_declared = isinstance(command, PlaceInstance) and command.is_declaring
     return is_declared or isinstance(command, DeclareModels | CordonNode | SaveTuning)

@@ -10,7 +10,7 @@ If both sides newly placed the same model, the losing side's placement is a dupl
 The later of the two sides' declarations then decides which options the model gets.
 """
 
-from exo_cli.engine.core.declaration import PendingReason
+from exo_cli.engine.core.declaration import Declaration, PendingReason
 from exo_cli.engine.core.desired_state import (
     desired_instances,
     find_replica,
@@ -28,7 +28,6 @@ from exo_cli.engine.core.events import (
     PlacementRestored,
 )
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.protocol.commands import MergePlacements
 from exo_cli.engine.core.reducer import fold_event
@@ -61,7 +60,7 @@ def diff_placements(
         if generation > snapshot.cordon_generation(node_id) and not lacked_quorum:
             event_type = NodeCordoned if node_id in local.cordons else NodeUncordoned
             cordons.append(event_type(node_id=node_id, generation=generation))
-    declarations = [each for each in local.declarations.values() if not (lacked_quorum or is_known(snapshot, each))]
+    declarations = _find_missing_declarations(local, snapshot, only_deleted=lacked_quorum)
     if not any((deleted_ids, drained_ids, to_reschedule, duplicate_ids, serving, cordons, declarations)):
         return None
     return MergePlacements(
@@ -72,8 +71,13 @@ def diff_placements(
         # The incarnations let the master detect whether an instance's nodes have restarted since.
         serving=tuple(_restore(local, each, local.incarnations_of(each)) for each in serving),
         cordons=tuple(cordons),
-        declarations=tuple(copy_with(each, {"history": ()}) for each in declarations),
+        declarations=tuple(declarations),
     )
+
+
+def _find_missing_declarations(local: State, snapshot: State, *, only_deleted: bool) -> list[Declaration]:
+    missing = [each for each in local.declarations.values() if not is_known(snapshot, each)]
+    return [each for each in missing if not only_deleted or (each.revision.action == "delete" and not each.specs)]
 
 
 def _restore(local: State, instance: Instance, incarnations: tuple[int, ...] = ()) -> PlacementRestored:

@@ -25,6 +25,7 @@ from exo_cli.engine.core.placement.proposers.contract import CONTEXT_STEP
 from exo_cli.engine.core.placement.proposers.rpc_builds import reject_remote_ranks, reject_rpc_nodes
 from exo_cli.engine.core.placement.replicas import satisfies_command
 from exo_cli.engine.core.placement.reports import ContextLimit, Nearest
+from exo_cli.engine.core.scheduler.edits import list_reset_flags
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, list_variants, plan_request
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import AUTO_STRATEGY
@@ -165,7 +166,8 @@ def _format_command(request: PlacementRequest, plan: Plan, *, names_engine: bool
         command = copy_with(command, {"engine": request.command.engine})
     could_use_llamacpp = bool(catalog_name) or command.model_card.source == "gguf"
     must_rule_out_llamacpp = request.command.engine == "mlx" and could_use_llamacpp
-    return format_place_command(command, catalog_name, names_engine=names_engine or must_rule_out_llamacpp)
+    place = format_place_command(command, catalog_name, names_engine=names_engine or must_rule_out_llamacpp)
+    return " ".join([place, *list_reset_flags(plan.problem.state, command)])
 
 
 def _describe_change(description: str, original: PlacementRequest, request: PlacementRequest, plan: Plan) -> Nearest:

@@ -6,7 +6,7 @@ Policies only mark replicas, and plan for them. All progress is in the log, so a
 from collections.abc import Callable, Collection, Iterator
 from typing import Final, NamedTuple
 
-from exo_cli.engine.core.declaration import PendingPlacement, Source
+from exo_cli.engine.core.declaration import PendingPlacement
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.events import DeleteReason, Event, PlacementDeleted
 from exo_cli.engine.core.ids import derive_id, make_runner_id
@@ -119,7 +119,7 @@ def _carry_out(state: State, step: Step, step_id: str, *, loads_first: bool) -> 
                 successor = copy_with(plan.to_instance(step_id, predecessor), {"placement": predecessor.placement})
                 events += _replace(state, predecessor.instance_id, successor, loads_first=loads_first)
             case FirstInstance(placement_id, spec, plan):
-                events += creation_events(state, _build_first(state, placement_id, spec, plan), spec, Source.OWNER)
+                events += creation_events(state, _build_first(state, placement_id, spec, plan), spec)
             case Resumption(instance):
                 events += creation_events(state, copy_with(instance, {"is_resumed": True}))
             case _:

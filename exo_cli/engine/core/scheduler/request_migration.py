@@ -272,14 +272,14 @@ class MigrationPolicy:
 
 
 def is_deleted_by_user(state: State, instance_id: str, placement_id: str | None = None) -> bool:
-    """Return whether a user deleted an instance, its replacement or its pending placement.
+    """Return whether a user deleted or stopped an instance, its replacement or its pending placement.
 
     Pass `placement_id` if it is known: the state cannot look it up for an instance from the losing side of a partition.
     """
     tombstone = state.endings.get(instance_id)
     status = placement_status(state, placement_id or instance_id)
-    is_instance_deleted = tombstone is not None and tombstone.reason == DeleteReason.REQUESTED
-    return is_instance_deleted or status.ended == DeleteReason.REQUESTED
+    is_instance_deleted = tombstone is not None and tombstone.reason.cancels_requests
+    return is_instance_deleted or (status.ended is not None and status.ended.cancels_requests)
 
 
 def _model_identity(instance: Instance) -> tuple[object, ...]:

@@ -1,78 +1,73 @@
-"""Go back to an earlier revision when the last change cannot load, or keeps crashing before its first answer."""
+"""Mark a revision whose version cannot load, or keeps failing before its first answer, so that an earlier one runs."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator
+from typing import NamedTuple
 
-from exo_cli.engine.core.declaration import Declaration, Revision, has_version
-from exo_cli.engine.core.desired_state import (
-    instances_of,
-    model_placements,
-    placement_instances,
-    replica_of,
-    serving_instances,
-)
-from exo_cli.engine.core.failure_causes import Defect
+from exo_cli.engine.core.declaration import MAX_FAULTS, Declaration, Revision, has_version
+from exo_cli.engine.core.desired_state import instances_of, model_placements, placement_instances, replica_of, spec_of
+from exo_cli.engine.core.events import Event, RevisionFailed
+from exo_cli.engine.core.failure_causes import Defect, FailureCause
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.model_spec import ModelSpec
 from exo_cli.engine.core.protocol.instance_json import instance_status
-from exo_cli.engine.core.scheduler.declarations import Change, amend_replicas, declaration_event, redeclare
+from exo_cli.engine.core.scheduler.declarations import amend_replicas, redeclare
 from exo_cli.engine.core.scheduler.marks import Step
 from exo_cli.engine.core.scheduler.model_specs import is_broken
 from exo_cli.engine.core.state import State
 
-MAX_CRASHES = 3
-"""One request is tried twice, and may itself be the cause. So it takes a second request to condemn a version."""
+
+class Fallback(NamedTuple):
+    """The `numbers` of the revisions that fail together with the running one, and the `revision` that is left."""
+
+    numbers: tuple[int, ...]
+    revision: Revision
 
 
-def find_fallback(declaration: Declaration) -> Revision | None:
-    """Return the revision to revert to: the latest that has not failed, and that had a version which is gone now."""
-    if declaration.revision.has_answered and declaration.specs:
+def find_fallback(declaration: Declaration) -> Fallback | None:
+    """Return what follows if the running revision fails, or None if it has answered or no other would run."""
+    running = declaration.running
+    if not declaration.history or running.has_answered:
         return None
-    for revision in reversed(declaration.history):
-        if not revision.specs:  # The owner had deleted the model.
-            return None
-        has_failed = any(
-            each.error_message and _has_same_versions(each.specs, revision.specs) for each in declaration.history
-        )
-        is_unproven = (has_failed or revision.is_abandoned) and not revision.has_answered
-        if is_unproven or _has_same_versions(revision.specs, declaration.specs):
+    untried = [spec for spec in running.specs if not declaration.has_answered(spec)]
+    numbers = list[int]()
+    for revision in reversed(declaration.revisions):
+        if revision.error_message:
             continue
-        is_only_extended = all(has_version(declaration.specs, spec) for spec in revision.specs)
-        return None if is_only_extended else revision
+        is_same_version = bool(untried) and all(has_version(revision.specs, spec) for spec in untried)
+        if revision is not running and not is_same_version:
+            return Fallback(tuple(numbers), revision) if revision.specs else None
+        numbers.append(revision.number)
     return None
 
 
-def _has_same_versions(specs: Sequence[ModelSpec], others: Sequence[ModelSpec]) -> bool:
-    return all(has_version(others, spec) for spec in specs) and all(has_version(specs, spec) for spec in others)
-
-
 def describe_failure(state: State, declaration: Declaration) -> str | None:
-    """Return why the owner's current revision does not work, or None if it may."""
+    """Return why the running revision does not work, or None if it may."""
     instances = instances_of(state, (*declaration.placed_ids, declaration.bridge_id or ""))
     instances = [
         each for each in instances if not (each.is_terminating or each.placement.is_resized or each.placement.is_trial)
     ]
-    submitted = (each for each in state.declarations.values() if each.declaration_id == declaration.declaration_id)
-    has_arrived = serving_instances(state, declaration.placed_ids) and not any(each.is_rolling for each in submitted)
-    unloadable = [each for each in instances if _cannot_load(state, each)]
-    if unloadable and not has_arrived:
-        return f"{unloadable[0].instance_id} {instance_status(state, unloadable[0])[1]}"
-    if declaration.revision.n_crashes < MAX_CRASHES:
+    for instance in instances:
+        spec = spec_of(state, instance)
+        if _cannot_load(state, instance) and not declaration.has_answered(spec):
+            peers = (each for each in instances if spec_of(state, each).is_same_version(spec))
+            if all(is_broken(state, each) for each in peers):  # Otherwise another replica may show that it works.
+                return f"{instance.instance_id} {instance_status(state, instance)[1]}"
+    n_faults = declaration.running.n_faults
+    if n_faults < MAX_FAULTS:
         return None
     failures = [state.failures[each.instance_id] for each in instances if each.instance_id in state.failures]
     cause = next((f": {each.last_error}" for each in failures if each.last_error), "")
-    return f"it crashed {declaration.revision.n_crashes} times before its first answer{cause}"
+    return f"it failed {n_faults} times before its first answer{cause}"
 
 
 def _cannot_load(state: State, instance: Instance) -> bool:
     failures = state.failures.get(instance.instance_id)
-    if failures and failures.defect is Defect.PACKAGE_CHANGED:  # No version would load.
-        return False
+    if failures and (failures.defect is Defect.PACKAGE_CHANGED or failures.cause is FailureCause.SIGNAL):
+        return False  # No version would load.
     return is_broken(state, instance) and len(placement_instances(state, instance.placement_id)) == 1
 
 
 def has_failed_resize(state: State, instance: Instance) -> bool:
-    """Return whether a resized instance is given up. While its version may be reverted, one failure is enough.
+    """Return whether a resized instance is given up. While its version may be marked, one failure is enough.
 
     Only the owner's options can condemn a version, so they must get their turn.
     """
@@ -83,18 +78,17 @@ def has_failed_resize(state: State, instance: Instance) -> bool:
 
 
 def will_revert(state: State, declaration: Declaration) -> bool:
-    """Return whether the master's next step is to revert a model."""
-    is_on_trial = declaration.history and not declaration.revision.has_answered and declaration.specs
-    return bool(is_on_trial and describe_failure(state, declaration) and find_fallback(declaration))
+    """Return whether the master's next step is to mark a model's running revision."""
+    return bool(find_fallback(declaration) and describe_failure(state, declaration))
 
 
 def is_condemned(state: State, instance: Instance) -> bool:
-    """Return whether an instance runs a version that was reverted for its crashes, and so should take no request."""
+    """Return whether an instance runs a version that was marked for its faults, and so should take no request."""
     view = replica_of(state, instance)
     if view is None or not view.replica.is_obsolete:
         return False
     latest = next((each for each in reversed(view.declaration.revisions) if has_version(each.specs, view.spec)), None)
-    return latest is not None and latest.error_message is not None and latest.n_crashes >= MAX_CRASHES
+    return latest is not None and latest.error_message is not None and latest.n_faults >= MAX_FAULTS
 
 
 def list_awaited(state: State, declaration: Declaration) -> list[Declaration]:
@@ -105,34 +99,27 @@ def list_awaited(state: State, declaration: Declaration) -> list[Declaration]:
 
 
 def plan_revert(state: State) -> Step:
-    """Revert the first model that has failed, and the deletions that wait for it."""
+    """Mark the first revision that has failed, and the deletions that wait for it."""
     dropped = [each for each in state.declarations.values() if not each.specs and each.obsolete_ids]
     for declaration in state.declarations.values():
         if not declaration.specs:
             continue
         waiting = [each for each in dropped if each.declaration_id == declaration.declaration_id]
-        fallbacks = [(each, revision) for each in (declaration, *waiting) if (revision := find_fallback(each))]
-        if fallbacks and (error_message := describe_failure(state, declaration)):
-            return _revert(state, fallbacks, error_message)
+        fallbacks = [(each, fallback) for each in (declaration, *waiting) if (fallback := find_fallback(each))]
+        if fallbacks and (message := describe_failure(state, declaration)):
+            return [event for each, fallback in fallbacks for event in _fall_back(state, each, fallback, message)]
     return ()
 
 
-def _revert(state: State, fallbacks: Sequence[tuple[Declaration, Revision]], error_message: str) -> Step:
-    step_id = f"revert-{state.index}"
-    changes = list[Change]()
-    for current, fallback in fallbacks:
-        placements = model_placements(state, current.model_id)
-        change = redeclare(state, current.model_id, fallback.specs, placements, step_id, is_exact=True)
-        # The count of crashes goes on, so that several untried versions in a row do not each cost as many requests.
-        n_crashes = 0 if fallback.has_answered else min(current.revision.n_crashes, MAX_CRASHES - 1)
-        revision = Revision(
-            action="revert",
-            restores=fallback.number,
-            has_answered=fallback.has_answered,
-            n_crashes=n_crashes,
-            error_message=error_message,
-        )
-        updates = {"revision": revision, "error_message": error_message if current.specs else None}
-        changes.append(change._replace(declaration=copy_with(change.declaration, updates)))
-    amendments = (event for change in changes for event in amend_replicas(state, change.declaration))
-    return declaration_event(changes), *amendments
+def _fall_back(state: State, declaration: Declaration, fallback: Fallback, error_message: str) -> Iterator[Event]:
+    model_id, revision = declaration.model_id, fallback.revision
+    placements = model_placements(state, model_id)
+    change = redeclare(state, model_id, revision.specs, placements, f"revert-{state.index}", revision.n_unloaded)
+    yield RevisionFailed(
+        model_id=model_id,
+        numbers=fallback.numbers,
+        error_message=error_message,
+        groups=change.declaration.groups,
+        obsolete_ids=change.obsolete_ids,
+    )
+    yield from amend_replicas(state, change.declaration)

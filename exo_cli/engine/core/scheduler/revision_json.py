@@ -16,7 +16,7 @@ def revision_items(state: State, declaration: Declaration) -> Iterator[rpc.Model
     previous: Sequence[ModelSpec] = ()
     for revision in declaration.revisions:
         differences = compare_revisions(state, previous, revision.specs)
-        status = "current" if revision.number == declaration.revision.number else "superseded"
+        status = "current" if revision.number == declaration.running.number else "superseded"
         yield {
             "model": declaration.model_id,
             "number": revision.number,
@@ -50,14 +50,24 @@ def compare_revisions(state: State, old: Sequence[ModelSpec], new: Sequence[Mode
     return differences
 
 
-def select_revision(declaration: Declaration, number: int | None) -> Revision:
-    """Return the revision with a number, by default the latest that differs from the current one and was not reverted.
+def select_revision(declaration: Declaration, number: int | None) -> Revision | None:
+    """Return the revision with a number, by default the one before the current one. None precedes the first.
 
-    Raises NotFoundError if there is none.
+    Raises NotFoundError if the history lacks it.
     """
-    for revision in reversed(declaration.revisions):
-        is_alternative = not revision.error_message and not has_same_specs(revision.specs, declaration.specs)
-        if revision.number == number or (number is None and is_alternative):
+    if number is None and not declaration.is_rebuilt and declaration.revision.action != "revert":
+        return declaration.history[-1] if declaration.history else None
+    for revision in declaration.revisions:
+        if revision.number == number:
             return revision
     missing = "no revision to go back to" if number is None else f"no revision {number}"
     raise NotFoundError(f"{declaration.model_id} has {missing}", "exo apply --history")
+
+
+def list_last_changed(state: State) -> list[Declaration]:
+    """Return the declarations that the owner's last command has changed."""
+    revised = [each for each in state.declarations.values() if each.revisions]
+    declaration_id = revised[-1].revision.declaration_id if revised else ""
+    return (
+        [each for each in revised if each.revision.declaration_id == declaration_id] if declaration_id else revised[-1:]
+    )

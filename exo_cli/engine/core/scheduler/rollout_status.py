@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from exo_cli.engine.core.declaration import Declaration
 from exo_cli.engine.core.desired_state import count_unready, instances_of, serving_instances, spec_of
-from exo_cli.engine.core.hints import quote, split_hint
+from exo_cli.engine.core.hints import Hint, quote, split_hint
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.placement.command_line import format_model_table
 from exo_cli.engine.core.placement.ledger import has_failed_permanently
@@ -14,9 +14,6 @@ from exo_cli.engine.core.scheduler.model_specs import is_misplaced
 from exo_cli.engine.core.scheduler.obstacles import suggest_rollout_remedy
 from exo_cli.engine.core.scheduler.reverts import will_revert
 from exo_cli.engine.core.state import State, is_serving
-
-STOPPED_REMEDY = "exo apply --export | exo apply -f -"
-STOPPED_ADVICE = "this accepts the revert; or apply a corrected file"
 
 
 def rollout_items(state: State) -> list[rpc.Rollout]:
@@ -28,10 +25,6 @@ def rollout_item(state: State, declaration: Declaration) -> rpc.Rollout:
     """Return a declaration's progress. Its `instance_id` is the instance that the rollout waits for, if any."""
     n_unready = count_unready(state, declaration)
     n_ready = len(declaration.wanted_ids) - n_unready
-    clauses = [f"{n_ready} of {format_count(declaration.n_replicas, 'replica')} ready"]
-    if declaration.obsolete_ids:
-        n_kept = len({each.placement_id for each in serving_instances(state, declaration.obsolete_ids)})
-        clauses.append(f"{n_kept} old still serving")
     instances = instances_of(state, (*declaration.placed_ids, *declaration.obsolete_ids))
     failed = [each for each in instances_of(state, declaration.placed_ids) if has_failed_permanently(state, each)]
     starting = [each for each in instances if not is_serving(state, each) and not each.is_terminating]
@@ -52,14 +45,35 @@ def rollout_item(state: State, declaration: Declaration) -> rpc.Rollout:
         "ready_replicas": n_ready,
         "obsolete_replicas": len(declaration.obsolete_ids),
         "instance_id": awaited.instance_id if awaited else None,
-        "progress": "; ".join(filter(None, (", ".join(clauses), detail))),
+        "progress": "; ".join(filter(None, (_describe_counts(state, declaration, n_ready), detail))),
     }
 
 
+def _describe_counts(state: State, declaration: Declaration, n_ready: int) -> str:
+    clauses = [
+        f"{n_ready} of {format_count(declaration.n_replicas, 'replica')} ready" if declaration.specs else "deleted"
+    ]
+    if declaration.unloaded_ids:
+        clauses.append(f"{len(declaration.unloaded_ids)} unloaded")
+    if n_kept := len({each.placement_id for each in serving_instances(state, declaration.obsolete_ids)}):
+        clauses.append(f"{n_kept} old still serving")
+    return ", ".join(clauses)
+
+
 def describe_revert(declaration: Declaration) -> str:
-    """Say why the master has reverted a model's last change, and to what."""
-    number = declaration.revision.restores
-    return f"{declaration.error_message}; reverted to {f'revision {number}' if number else 'the old version'}"
+    """Say why a model's current revision does not run, and which one does."""
+    failed = next((each for each in reversed(declaration.revisions) if each.error_message), None)
+    if failed is None:  # Format 9 had no revisions.
+        return f"{declaration.error_message}; the old version runs instead"
+    return (
+        f"revision {failed.number} failed: {failed.error_message}; revision {declaration.running.number} runs instead"
+    )
+
+
+def suggest_accepting_revert(declaration: Declaration) -> Hint:
+    """Return the command that makes the running revision the current one again."""
+    command = f"exo apply --undo {quote(declaration.model_id)} --to-revision {declaration.running.number}"
+    return Hint(command, "declares the revision that runs; or apply a corrected file")
 
 
 def rollout_faults(state: State) -> Iterator[rpc.Fault]:
@@ -76,7 +90,8 @@ def rollout_faults(state: State) -> Iterator[rpc.Fault]:
             "fatal": item["status"] == "stopped",
         }
         if declaration.error_message:
-            yield {**fault, "remedy": STOPPED_REMEDY, "advice": STOPPED_ADVICE}
+            command, advice = split_hint(suggest_accepting_revert(declaration))
+            yield {**fault, "remedy": command, "advice": advice}
         elif item["status"] == "stopped":  # There is no revert to accept. The failed instance's fault has the remedy.
             yield fault
         elif item["status"] == "blocked":
@@ -84,6 +99,11 @@ def rollout_faults(state: State) -> Iterator[rpc.Fault]:
             yield {**fault, "remedy": command, "advice": advice} if advice else {**fault, "remedy": command}
         else:
             yield {**fault, "starting": True}
+
+
+def list_unloaded_models(state: State) -> list[str]:
+    """Return the declared models that wait for a request."""
+    return [model_id for model_id, declaration in state.declarations.items() if declaration.is_unloaded]
 
 
 def misplaced_items(state: State) -> Iterator[rpc.MisplacedReplica]:

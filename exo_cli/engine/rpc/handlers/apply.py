@@ -25,7 +25,7 @@ from exo_cli.engine.core.scheduler.cluster_file import format_cluster_file
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
 from exo_cli.engine.core.scheduler.model_specs import build_spec, matches_spec
 from exo_cli.engine.core.scheduler.placement_request import choose_variant
-from exo_cli.engine.core.scheduler.revision_json import revision_items, select_revision
+from exo_cli.engine.core.scheduler.revision_json import list_last_changed, revision_items, select_revision
 from exo_cli.engine.core.scheduler.rollout import RolloutStep
 from exo_cli.engine.core.scheduler.rollout_status import rollout_item
 from exo_cli.engine.core.state import State
@@ -76,6 +76,7 @@ class ApplyHandlers:
         adoptions, adopted_ids = compare_adopted(before, node.node_id, params.get("adopted", []), file.model_ids)
         command = copy_with(command, {"adopted_ids": adopted_ids})
         preview = await trio.to_thread.run_sync(preview_declaration, before, command)
+        command = preview.command
         if preview.early_deletions:  # Do not delete working instances for a download that cannot succeed.
             await self._check_disks(preview.steps)
         after = preview.state
@@ -132,20 +133,37 @@ class ApplyHandlers:
         return max(matches, key=lambda each: bool(each.specs))  # A catalog name can stand for two formats.
 
     async def _recall(self, params: rpc.ApplyParams) -> _ResolvedFile:
-        """Return the command that declares an earlier revision of the model `undo` again."""
-        declaration = await self._find_declaration(params.get("undo") or "")
-        revision = select_revision(declaration, params.get("to_revision"))
-        specs = revision.specs or tuple(copy_with(spec, {"replicas": 0}) for spec in declaration.specs)
-        note = f"going back to revision {revision.number} of {declaration.model_id}"
-        return _ResolvedFile(DeclareModels(specs=specs, restores=revision.number), {}, {}, [note])
+        """Return the command that declares an earlier revision of each model in `undo` again."""
+        names = params["undo"]
+        declarations = [await self._find_declaration(name) for name in ([names] if isinstance(names, str) else names)]
+        declarations = declarations or list_last_changed(self._node.state)
+        if not declarations:
+            raise NotFoundError("there is no command to undo", "exo apply --history")
+        targets = {each.model_id: select_revision(each, params.get("to_revision")) for each in declarations}
+        specs, n_unloaded, notes = list[ModelSpec](), dict[int, int](), list[str]()
+        for model_id, revision in targets.items():
+            if revision is None:
+                notes.append(f"deleting {model_id}, which has no earlier revision")
+                continue
+            notes.append(f"going back to revision {revision.number} of {model_id}")
+            n_unloaded |= {position: count for position, count in enumerate(revision.n_unloaded, len(specs)) if count}
+            specs += revision.specs
+        command = DeclareModels(
+            specs=tuple(specs),
+            n_unloaded=n_unloaded,
+            dropped_ids=tuple(targets),
+            restores={model_id: revision.number if revision else None for model_id, revision in targets.items()},
+        )
+        return _ResolvedFile(command, {}, {}, notes)
 
     async def _resolve_file(self, params: rpc.ApplyParams) -> _ResolvedFile:
         specs, n_unloaded, other_formats = list[ModelSpec](), dict[int, int](), list[str]()
         names, presets, notes = dict[str, str](), dict[str, str](), list[str]()
+        remote_cards = await trio.to_thread.run_sync(self._list_remote_cards, self._node.state.copy())
         for model in params.get("models", []):
             name = str(model.get("name") or model.get("model"))
             try:
-                spec, resolved = await self._resolve(model)
+                spec, resolved = await self._resolve(model, remote_cards)
             except UsageError as error:
                 raise BadDataError(f"--file: {name}: {error.message.removeprefix('--')}", _HELP_HINT) from None
             except InfeasibleError as error:
@@ -167,13 +185,15 @@ class ApplyHandlers:
         command = DeclareModels(
             specs=tuple(specs),
             prune=bool(params.get("prune")),
-            other_formats=unlisted,
+            dropped_ids=unlisted,
             n_unloaded=n_unloaded,
         )
         model_ids = {names[spec.model_id]: spec.model_id for spec in specs if not spec.adapter}
         return _ResolvedFile(command, presets, model_ids, notes)
 
-    async def _resolve(self, model: JsonObject) -> tuple[ModelSpec, ResolvedPlacement]:
+    async def _resolve(
+        self, model: JsonObject, remote_cards: Sequence[ModelCard]
+    ) -> tuple[ModelSpec, ResolvedPlacement]:
         node = self._node
         options = {key: value for key, value in model.items() if key not in _TABLE_KEYS and value is not None}
         n_replicas = model.get("replicas", 1)
@@ -181,7 +201,7 @@ class ApplyHandlers:
             raise UsageError("each entry needs a model, and replicas must be a number from 0", _HELP_HINT)
         if model.get("unloaded") not in {None, *range(n_replicas + 1)}:
             raise UsageError("unloaded must be between 0 and replicas", _HELP_HINT)
-        resolver = PlacementResolver(node, await trio.to_thread.run_sync(self._list_remote_cards, node.state.copy()))
+        resolver = PlacementResolver(node, remote_cards)
         resolved = await resolver.resolve(cast("rpc.PlaceParams", {**options, "force": True}))  # Deletions may follow.
         command = await plan_in_thread(node, _choose_command, resolved)
         placements = model_placements(node.state, (command.adapter or command.model_card).model_id).values()

@@ -718,7 +718,6 @@ async def _result_or_raise(
 ) -> rpc.ItemResult[rpc.Generation]:
     """Return the result of a task that ended normally. Otherwise raise the error for its code, with a hint."""
     model = instance.served_card.model_id
-    instance_id = instance.instance_id
     item = _generation_item(frame, task_id, instance)
     if frame.reason in {"stop", "length"}:
         item["source"] = describe_source(instance)
@@ -745,7 +744,7 @@ async def _result_or_raise(
     if frame.code == "unsupported" and instance.is_adopted:
         hints = (Hint("exo place MODEL", "exo's own engines support this"),)
     elif frame.code == "unsupported":  # Image requests are rejected earlier, and mlx supports every other feature.
-        hints = (f"exo place {quote(model)} --engine mlx", Hint(f"exo delete {instance_id}", "route requests to mlx"))
+        hints = (f"exo place {quote(model)} --engine mlx",)
     elif frame.reason == "cancelled":  # Cancellation is intentional and needs no hint.
         hints = ()
     raise BadStateError(frame.error or f"the task was {frame.reason}", *hints, code=frame.code, details=details)

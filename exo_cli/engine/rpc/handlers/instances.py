@@ -7,10 +7,12 @@ from typing import cast
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.declaration import Source
+from exo_cli.engine.core.declaration_reducer import get_declaration
 from exo_cli.engine.core.desired_state import (
     absent_replicas,
     desired_instances,
+    find_replica,
+    instances_of,
     iter_replicas,
     model_placements,
     placement_status,
@@ -29,7 +31,9 @@ from exo_cli.engine.core.errors import (
 from exo_cli.engine.core.events import By, DeleteReason
 from exo_cli.engine.core.health import describe_condition
 from exo_cli.engine.core.hints import Hint, quote
+from exo_cli.engine.core.ids import derive_instance_id
 from exo_cli.engine.core.instance import Instance, split_counts
+from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.placement import Plan, explain_instance, explain_plan, without_instances
@@ -62,7 +66,10 @@ from exo_cli.engine.core.protocol.instance_json import (
     runner_items,
 )
 from exo_cli.engine.core.protocol.messages import CommandResult
+from exo_cli.engine.core.scheduler.declarations import name_declaration
+from exo_cli.engine.core.scheduler.edits import edit_declaration, list_replaced, without_replaced
 from exo_cli.engine.core.scheduler.instances import (
+    build_placement,
     find_existing_instance,
     matching_instances,
     plan_with_evictions,
@@ -97,6 +104,7 @@ from exo_cli.engine.rpc.names import (
     resolve_instance_or_host,
     resolve_item,
     resolve_model_name,
+    select_model_replicas,
 )
 from exo_cli.engine.rpc.node_json import master_link_item, no_master_error, no_quorum_error
 from exo_cli.engine.rpc.weights import wait_for_reloads
@@ -180,9 +188,9 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
         instance = existing
         memory_fit = explain_instance(state, existing)
     else:
-        evicted, plan = plan_with_evictions(state, command)
+        evicted, plan = plan_with_evictions(without_replaced(state, command), command)
         if isinstance(plan, Rejection):
-            raise _explain_refusal(state, resolved.request, rejection_to_error(plan))
+            raise _explain_refusal(state, resolved, rejection_to_error(plan))
         instance = plan.to_instance("dry-run")
         memory_fit = explain_plan(plan)
         if plan.problem.workload is AGENT and not evicted and not command.overcommit:
@@ -210,9 +218,20 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
         _add_gpu_advice_to_item(state, resolved.request, instance, item)
     if second_machine:
         item["second_machine"] = second_machine
+    if command.is_declaring:
+        _add_edit_to_item(state, command, item)
     if evicted:
         item["evicted"] = [other.instance_id for other in evicted]
     return item
+
+
+def _add_edit_to_item(state: State, command: PlaceInstance, item: rpc.Instance) -> None:
+    """Add to a dry run's `item` what an owner's command does to a placed model."""
+    edit = edit_declaration(state, command)
+    if edit.existing and edit.is_change:
+        item["changed"] = "changed"
+    if replaced := list_replaced(state, edit):
+        item["replaced"] = [instance.instance_id for instance in replaced]
 
 
 def _build_exact_params(instance: Instance, command: PlaceInstance, name: str) -> JsonObject:
@@ -248,12 +267,13 @@ def _add_gpu_advice_to_item(state: State, request: PlacementRequest, instance: I
         item["gpu_alternative"] = cast("rpc.Nearest", suggestion.model_dump(mode="json"))
 
 
-def _explain_refusal(state: State, request: PlacementRequest, error: ExoError) -> ExoError:
+def _explain_refusal(state: State, resolved: ResolvedPlacement, error: ExoError) -> ExoError:
     """Return a placement error with advice on what would make the model fit.
 
     `error` is about one engine and model format. If the model fits with none of the engines and formats that the
     request allows, report the combination that comes closest to fitting instead.
     """
+    state, request = without_replaced(state, resolved.command), resolved.request
     is_blocked_by_busy_instances = "in_use" in error.details
     if error.code == "infeasible" and not is_blocked_by_busy_instances:
         fitting_plan = plan_request(state, request)
@@ -266,8 +286,18 @@ def _predict_shortfall(state: State, command: PlaceInstance) -> int:
     """Return the bytes by which a forced placement overcommits memory, or 0."""
     if not command.force:
         return 0
-    _, plan = choose_plan_with_evictions(state, command)
+    _, plan = choose_plan_with_evictions(without_replaced(state, command), command)
     return plan.missing_bytes if isinstance(plan, Plan) else 0
+
+
+def _plan_successor(state: State, command: PlaceInstance, placement_id: str) -> Instance:
+    """Return the instance that a rollout is expected to give a replica, even if it has to wait for memory."""
+    _, plan = choose_plan_with_evictions(without_replaced(state, command), command)
+    if isinstance(plan, Rejection):
+        raise BadStateError(f"the change is declared, but cannot be placed: {plan.reason}", "exo status")
+    instance = plan.to_instance(placement_id)
+    placement = build_placement(command, instance, placement_id)
+    return copy_with(instance, {"instance_id": placement_id, "placement": placement})
 
 
 def _list_evicted(state: State, former_ids: Iterable[str]) -> list[str]:
@@ -323,12 +353,12 @@ class InstanceHandlers:
     async def place_model(self, params: rpc.PlaceParams) -> rpc.Placement:
         """Place `model` and return the instance, with `changed` and the IDs of any `evicted` instances.
 
-        A preset is resolved locally to its model and context size, so peers need not know it. A keep-alive also
-        updates an existing instance.
+        A preset is resolved locally to its model and context size, so peers need not know it. A request's keep-alive
+        also updates an existing instance.
         """
         resolver = PlacementResolver(self._node)
         try:
-            return await self._place_resolved(await resolver.resolve(params), params)
+            return await self._place_resolved(await resolver.resolve_place(params), params)
         except ExoError as error:
             if resolver.view and resolver.view.replica.status == "unloaded":
                 name = quote(resolver.view.served_card.model_id)
@@ -336,7 +366,10 @@ class InstanceHandlers:
             raise
 
     async def _place_resolved(self, resolved: ResolvedPlacement, params: rpc.PlaceParams) -> rpc.Placement:
-        existing = find_existing_instance(self._node.state, resolved.command)
+        def list_existing() -> list[Instance]:
+            return [] if resolved.command.new else matching_instances(self._node.state, resolved.command)[:1]
+
+        existing = next(iter(list_existing()), None)
         is_path = resolved.name.startswith("/")
         if existing and is_path:  # Two different paths can yield the same model name.
             try:
@@ -354,10 +387,6 @@ class InstanceHandlers:
             item = await plan_in_thread(self._node, plan_item, resolved, command)
             return {"revision": self._node.state.index, "item": {**item, **resolved.notes}}
 
-        def list_existing() -> list[Instance]:
-            instance = find_existing_instance(self._node.state, resolved.command)
-            return [instance] if instance else []
-
         if await wait_for_reloads(self._node, list_existing):
             return await self.place_model(params)  # The files may have changed again.
         try:
@@ -371,7 +400,7 @@ class InstanceHandlers:
             if is_blocked and await plan_in_thread(self._node, plan_request, beside) is not None:
                 # The retry is a different command, so it must not reuse the idempotency key.
                 return await self.place_model({**params, "evict": False, "command_id": None})
-            raise await plan_in_thread(self._node, _explain_refusal, resolved.request, error) from None
+            raise await plan_in_thread(self._node, _explain_refusal, resolved, error) from None
         return {"revision": self._node.state.index, "item": {**item, **resolved.notes}}
 
     async def take_leftover(self, instance: Instance, options: Mapping[str, object]) -> None:
@@ -409,27 +438,19 @@ class InstanceHandlers:
         # The response needs these facts as they are before the placement changes the state.
         missing_memory_bytes = await plan_in_thread(node, _predict_shortfall, command)
         evictable_ids = list(node.state.instances) if command.evict else []
-        existing = find_existing_instance(node.state, command)
+        before = node.state.copy()
         storage_warning = await trio.to_thread.run_sync(node.store.describe_download_fallback, command.model_card)
 
         # If the chosen context length no longer fits, the fallback command lets the master choose one.
         result = await self._submit_placement(command, params, fallback=command_with_digests)
-        instance = self._get_placed_instance(result)
-        item = describe_instance(node.state, instance)
-        item |= {"changed": result.changed, "replicated": result.replicated}
+        item, instance = await self._describe_result(before, command, result)
         if preset := resolved.preset:
             item["preset"] = preset.name
-        if result.changed != "created":
-            if resolved.states_keep_alive or (command.pin and command.source is Source.OWNER):
-                keep = SetKeepAlive(
-                    instance_id=instance.instance_id,
-                    keep_alive_seconds=command.keep_alive_seconds,
-                    is_declared=command.source is Source.OWNER,
-                )
+        if item["changed"] != "created":
+            if resolved.states_keep_alive and not command.is_declaring:
+                keep = SetKeepAlive(instance_id=instance.instance_id, keep_alive_seconds=command.keep_alive_seconds)
                 result = await self.submit(keep, {"client": params.get("client"), "user": params.get("user")})
                 item |= {"keep_alive_seconds": command.keep_alive_seconds, "changed": result.changed}
-            if existing and existing.is_pinned != instance.is_pinned:
-                item["changed"] = "changed"
             return item
 
         if preset:
@@ -447,6 +468,34 @@ class InstanceHandlers:
         if evicted_ids := _list_evicted(node.state, evictable_ids):
             item["evicted"] = evicted_ids
         return item
+
+    async def _describe_result(
+        self, before: State, command: PlaceInstance, result: CommandResult
+    ) -> tuple[rpc.Instance, Instance]:
+        """Return the item and instance of a placement. If a rollout has yet to create that, it is only planned."""
+        state = self._node.state
+        if result.changed == "created" or not command.is_declaring or state.index < (result.index or 0):
+            instance = self._get_placed_instance(result)
+            item = describe_instance(state, instance)
+            item |= {"changed": result.changed, "replicated": result.replicated}
+            return item, instance
+        edit = edit_declaration(before, command)
+        replaced_ids = [each.instance_id for each in list_replaced(before, edit)]
+        is_added = find_replica(before, edit.replica.placement_id) is None
+        replica_id = derive_instance_id(result.command_id) if is_added else edit.replica.placement_id
+        latest = (placement_status(state, key).latest_instance for key in (replica_id, result.subject or ""))
+        if placed := next(filter(None, latest), None):
+            instance, item = placed, describe_instance(state, placed)
+        else:
+            instance = await trio.to_thread.run_sync(_plan_successor, before, command, replica_id)
+            item = describe_instance(before, instance)
+            item |= {"status": "planned", "progress": "waiting for the rollout", "replaced": replaced_ids}
+        revision = get_declaration(state, instance.served_card.model_id).revision
+        is_changed = revision.declaration_id == name_declaration(state, result.command_id)
+        item |= {"changed": "changed" if is_changed else "unchanged", "replicated": result.replicated}
+        if replaced_ids and instance.instance_id not in before.instances:
+            item |= {"changed": "created", "replaced": replaced_ids}
+        return item, instance
 
     async def _add_digests_if_needed(self, command: PlaceInstance) -> PlaceInstance:
         """Hash the files of the command's local models, and return it with the digests by which peers fetch them."""
@@ -467,7 +516,8 @@ class InstanceHandlers:
         with trio.move_on_after(_QUICK_HASH_SECONDS):
             return await add_digests()
         # Do not make the client wait for the hashes of a model that does not fit anyway.
-        _, plan = await plan_in_thread(self._node, plan_with_evictions, command)
+        state = without_replaced(self._node.state.copy(), command)
+        _, plan = await trio.to_thread.run_sync(plan_with_evictions, state, command)
         if isinstance(plan, Rejection):
             raise rejection_to_error(plan)
         return await add_digests()
@@ -507,19 +557,30 @@ class InstanceHandlers:
         raise BadStateError(f"instance {instance_id} was placed but has already been deleted", "exo runners")
 
     async def delete(self, params: rpc.InstanceParams, _emit: object) -> rpc.ItemResult[rpc.Instance]:
-        """Delete `instance_id` and return the instance with status `deleting`."""
+        """Delete `instance_id`, or every replica of a model, and return an instance with status `deleting`."""
+        state = self._node.state
         query = await expand_alias(self._node, params.get("instance_id") or "")
         if preset := await find_preset(self._node, query):
             query = await self._find_preset_instance(preset)
-        items = [*instance_items(self._node.state), *deleting_instance_items(self._node.state)]
+        is_unload = bool(params.get("unload"))
+        items = [*instance_items(state), *deleting_instance_items(state)]
+        replica_ids = select_model_replicas(state, query, skips_adopted=is_unload)
+        selector = next(iter(replica_ids), query)
         try:
-            item = resolve_instance(query, self._node.state, items)
+            item = resolve_instance(selector, state, items)
         except NotFoundError:
-            if (absent := find_absent_replica(self._node.state, query)) is None:
+            if (absent := find_absent_replica(state, selector)) is None:
                 raise
             item = {"instance_id": absent.placement_id, "model": absent.spec.model_id}
+        if other_ids := [each.instance_id for each in instances_of(state, replica_ids[1:])]:
+            item = {**item, "other_instances": other_ids}
         command = DeleteInstance(
-            instance_id=item["instance_id"], unload=bool(params.get("unload")), drain=bool(params.get("drain"))
+            instance_id=item["instance_id"],
+            unload=is_unload,
+            cancel=bool(params.get("cancel")),
+            drain=bool(params.get("drain")),
+            all_replicas=bool(replica_ids),
+            batch_id=params.get("batch_id"),
         )
         return self._respond({**item, "status": "deleting"}, await self.submit(command, params))
 
@@ -530,8 +591,9 @@ class InstanceHandlers:
             return
         last = view.replica.last_instance
         if self._node.node_id in {*(last.node_ids if last else ()), view.served_card.origin}:
+            command = DeleteInstance(instance_id=view.placement_id, all_replicas=True)
             with suppress(ExoError):  # The removal has succeeded, even without a master.
-                await self.submit(DeleteInstance(instance_id=view.placement_id), {"client": "exo models rm"})
+                await self.submit(command, {"client": "exo models rm"})
 
     async def _find_preset_instance(self, preset: Preset) -> str:
         """Return the ID of the instance that was created by placing `preset`, rather than by placing its base model.
@@ -556,7 +618,10 @@ class InstanceHandlers:
         raise NotFoundError(
             f"{preset.name} is a preset for {preset.model} and has no instance of its own",
             Hint(f"exo models rm {quote(preset.name)}", "deletes the preset"),
-            *(Hint(f"exo delete {instance_id}", "unloads the base model") for instance_id in base_model_instance_ids),
+            *(
+                Hint(f"exo delete {instance_id}", "deletes the base model's replica")
+                for instance_id in base_model_instance_ids
+            ),
         )
 
     async def set_keep_alive(self, params: rpc.InstanceParams, _emit: object) -> rpc.ItemResult[rpc.Instance]:

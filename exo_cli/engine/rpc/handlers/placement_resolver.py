@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from exo_cli.engine.core.adoption import AdoptedServer
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.declaration import Source
-from exo_cli.engine.core.desired_state import ReplicaView, desired_instances, placement_status
+from exo_cli.engine.core.desired_state import ReplicaView, list_model_instances, placement_status
 from exo_cli.engine.core.diagnostics import NODE_LOST
 from exo_cli.engine.core.errors import (
     AuthError,
@@ -27,6 +27,7 @@ from exo_cli.engine.core.errors import (
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.instance import Draft, Instance
+from exo_cli.engine.core.model_spec import OPTION_KEYS, ModelSpec
 from exo_cli.engine.core.models.architectures import needs_split_check
 from exo_cli.engine.core.models.gguf_mlx import describe_conversion_loss
 from exo_cli.engine.core.placement import Plan, format_place_command
@@ -43,9 +44,10 @@ from exo_cli.engine.core.placement_options import (
 )
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import PlaceInstance, ReloadInstance
-from exo_cli.engine.core.scheduler.hosts import name_absent_nodes
+from exo_cli.engine.core.scheduler.edits import list_reset_keys
+from exo_cli.engine.core.scheduler.hosts import name_absent_nodes, without_retired_nodes
 from exo_cli.engine.core.scheduler.instances import find_existing_instance, plan_with_evictions
-from exo_cli.engine.core.scheduler.model_specs import load_command, replacement_command, restore_command
+from exo_cli.engine.core.scheduler.model_specs import load_command, replacement_command, restore_command, spec_command
 from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, Variant, choose_variant, plan_request
 from exo_cli.engine.core.scheduler.tuning import apply_race, apply_tuning
@@ -63,6 +65,7 @@ from exo_cli.engine.rpc.handlers.adapters import resolve_adapter
 from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.speed import WAIT_SECONDS, SpeedHandlers, list_unmeasured_nodes
 from exo_cli.engine.rpc.names import (
+    find_declared,
     find_named_replica,
     find_preset,
     resolve_model_name,
@@ -126,7 +129,7 @@ def build_place_command(
         raise UsageError(f"{flag}: {reason} (got {problem['input']!a:.60})", "exo place --help") from None
 
 
-def check_same_files(card: ModelCard, existing: Instance) -> None:
+def check_same_files(card: ModelCard, existing: Instance | ModelSpec) -> None:
     """Raise ConflictError if `existing` has the same model name as `card`, but was placed from another local path.
 
     A local model is named after the last component of its path, so two paths can collide.
@@ -141,7 +144,7 @@ def check_same_files(card: ModelCard, existing: Instance) -> None:
             raise ConflictError(
                 f"a model named {card.model_id} is already placed from {placed_card.path}",
                 Hint(f"exo models import {quote(card.path)} NAME", "to run both"),
-                Hint(f"exo delete {existing.instance_id}", "to stop the other one instead"),
+                Hint(f"exo delete {quote(existing.served_card.model_id)}", "to delete the other one instead"),
             )
 
 
@@ -248,9 +251,8 @@ def _describe_projector_cost(state: State, resolved: ResolvedPlacement) -> str |
     return f"{card.model_id} runs on llama.cpp to read images; for text alone, this is usually faster: {faster}"
 
 
-def _select_source(params: rpc.PlaceParams) -> Source:
-    is_temporary = params.get("new") and params.get("reschedule") is False  # An extra replica, as of a batch.
-    return Source.REQUEST if params.get("again") or is_temporary else Source.OWNER
+def _is_adoption(params: rpc.PlaceParams) -> bool:
+    return engine_name(params.get("engine") or AUTO) == ADOPTED
 
 
 def _recall_command(state: State, view: ReplicaView) -> PlaceInstance:
@@ -270,24 +272,50 @@ class PlacementResolver:
         """Its models whose files are on another node, by name."""
 
     async def resolve(self, params: rpc.PlaceParams) -> ResolvedPlacement:
-        """Turn a `place` request into a command. Raises ExoError if a model cannot be loaded."""
-        name = params.get("model") or ""
-        if engine_name(params.get("engine") or AUTO) == ADOPTED:
-            return await self._resolve_adopted(resolve_short_name(name), params)
-        name = await resolve_model_source(self._node, name)
-        if preset := await find_preset(self._node, name):
-            name = preset.model
-            params = cast("rpc.PlaceParams", {**option_values(preset, PresetOptions), **params})
+        """Turn `params` into a command that declares nothing. Raises ExoError if a model cannot be loaded."""
+        if _is_adoption(params):
+            return await self._resolve_adopted(resolve_short_name(params.get("model") or ""), params)
+        name, preset, params = await self._expand_preset(params)
         states_keep_alive = "keep_alive_seconds" in params
         if params.get("again"):
             self.view = find_named_replica(self._node.state, preset.served_model if preset else name)
-        remembered: dict[str, object] = {"source": _select_source(params)}
+        remembered = dict[str, object]()
         if self.view:
             replica_command = _recall_command(self._node.state, self.view)
             remembered |= {key: getattr(replica_command, key) for key in ("dropped_drafts", "has_float32_cache")}
             remembered["replica_id"] = None if params.get("new") else self.view.placement_id
             name, params = await self._restore(self.view, replica_command, params)
-        elif params.get("stored_only"):
+        resolved = await self._resolve_with_notes(name, params)
+        command = resolved.command.model_copy(update=remembered)
+        return resolved._replace(command=command, preset=preset, states_keep_alive=states_keep_alive)
+
+    async def resolve_place(self, params: rpc.PlaceParams) -> ResolvedPlacement:
+        """Like `resolve`, but the owner's request edits the model's declaration, and so has its other options too."""
+        is_temporary = params.get("new") and params.get("reschedule") is False  # An extra replica, as of a batch.
+        if params.get("again") or is_temporary or _is_adoption(params):
+            return await self.resolve(params)
+        name, preset, params = await self._expand_preset(params)
+        declared = await self._find_declared(name, params)
+        name, params, stated = self._keep_declared_options(declared, name, params)
+        resolved = await self._resolve_with_notes(name, params)
+        served_card = resolved.command.adapter or resolved.command.model_card
+        edit: dict[str, object] = {"source": Source.OWNER, "stated": stated}
+        if declared and declared.model_id != served_card.model_id:
+            edit["other_format"] = declared.model_id
+        elif declared:
+            await trio.to_thread.run_sync(check_same_files, served_card, declared)
+        return resolved._replace(command=resolved.command.model_copy(update=edit), preset=preset)
+
+    async def _expand_preset(self, params: rpc.PlaceParams) -> tuple[str, Preset | None, rpc.PlaceParams]:
+        """Return the name of the model, any preset that stands for it, and `params` with that preset's options."""
+        name = await resolve_model_source(self._node, params.get("model") or "")
+        if preset := await find_preset(self._node, name):
+            return preset.model, preset, cast("rpc.PlaceParams", {**option_values(preset, PresetOptions), **params})
+        return name, None, params
+
+    async def _resolve_with_notes(self, name: str, params: rpc.PlaceParams) -> ResolvedPlacement:
+        """Resolve a model with any tuned options, and note what the user should know about the choices."""
+        if params.get("stored_only") and not self.view:
             name = await require_stored(self._node, name)
         resolved = await self._resolve_with_speeds(name, params)
         if warning := await plan_in_thread(self._node, _describe_conversion, resolved):
@@ -300,10 +328,41 @@ class PlacementResolver:
         if tuning_note := "; ".join(filter(None, (race_note, options_note))):
             resolved.notes["tuning_note"] = tuning_note
         if self.view and self.view.is_declared and not find_existing_instance(self._node.state, tuned_command):
-            declared = format_place_command(load_command(self._node.state, self.view))
-            resolved.notes["format_note"] = f"using the declared options: {declared}"
-        command = tuned_command.model_copy(update=remembered)
-        return resolved._replace(command=command, preset=preset, states_keep_alive=states_keep_alive)
+            options = format_place_command(load_command(self._node.state, self.view))
+            resolved.notes["format_note"] = f"using the declared options: {options}"
+        return resolved._replace(command=tuned_command)
+
+    async def _find_declared(self, name: str, params: rpc.PlaceParams) -> ModelSpec | None:
+        """Return the first spec of the model that a name and any adapter stand for, if the owner has declared it."""
+        state = self._node.state
+        served_name = await resolve_model_name(self._node, params.get("adapter") or name)
+        declaration = find_declared(state, served_name)
+        if declaration is None and served_name.startswith("/"):  # Other files may have the name that these would get.
+            card = await self._resolve_card(served_name, self._node.engine_name(params.get("engine")))
+            declaration = state.declarations.get(card.model_id)
+        return next(iter(declaration.revision.specs), None) if declaration else None
+
+    def _keep_declared_options(
+        self, spec: ModelSpec | None, name: str, params: rpc.PlaceParams
+    ) -> tuple[str, rpc.PlaceParams, tuple[str, ...]]:
+        """Return the model's name and `params` completed by its declared `spec`, and the options that were given."""
+        given: dict[str, Any] = {key: value for key, value in params.items() if value is not None}
+        kept = dict[str, Any]()
+        if spec:
+            default_keys = {*OPTION_KEYS}.intersection(params.get("defaults", ()))
+            given = {key: value for key, value in given.items() if key not in default_keys}
+            command = spec_command(self._node.state, without_retired_nodes(self._node.state, spec))
+            kept = place_params(command) | {"new": False, "keep_alive_seconds": spec.keep_alive_seconds or 0}
+            member_ids = [node_id for node_id in command.nodes if node_id in self._node.state.nodes]
+            kept["nodes"] = member_ids if member_ids and not command.layers else list(command.nodes)
+            kept = {key: value for key, value in kept.items() if key not in list_reset_keys(given)}
+            for card in spec.cards:
+                if card.origin not in {None, self._node.node_id}:
+                    self._remote_cards[format_model_argument(card)] = card
+            if not name.startswith("/") and given.get("engine", spec.engine) == spec.engine:
+                name = format_model_argument(spec.model_card)
+        stated = tuple(key for key in OPTION_KEYS if key in given)
+        return name, cast("rpc.PlaceParams", kept | given), stated
 
     async def _restore(
         self, view: ReplicaView, command: PlaceInstance, params: rpc.PlaceParams
@@ -435,8 +494,8 @@ class PlacementResolver:
         engine_or_auto = self._node.engine_name(params.get("engine"))
         resolve_card = partial(self._resolve_card, engine=engine_or_auto, context_tokens=params.get("context_tokens"))
         base_name, card, adapter = await resolve_adapter(self._node, name, params.get("adapter"), resolve_card)
-        for instance in desired_instances(self._node.state):
-            if adapter and instance.served_card.model_id == adapter.model_id:
+        if adapter:
+            for instance in list_model_instances(self._node.state, adapter.model_id):
                 await trio.to_thread.run_sync(check_same_files, adapter, instance)
         model_format = await self._read_format(card, engine_or_auto)
         own_preset = Preset.of_model(card)

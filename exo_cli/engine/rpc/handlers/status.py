@@ -5,7 +5,7 @@ from typing import cast
 
 import trio
 
-from exo_cli.engine.core.desired_state import absent_replicas, desired_instances, model_placements
+from exo_cli.engine.core.desired_state import absent_replicas, desired_instances
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.engine.core.hints import format_hint_inline
 from exo_cli.engine.core.instance import Instance
@@ -223,10 +223,11 @@ class StatusHandlers:
 
 
 def _list_unloaded(state: State) -> list[rpc.Instance]:
-    """List the models without an instance that are saved, or whose declared replicas are unplaced."""
-    absent = (view for view in absent_replicas(state) if not model_placements(state, view.spec.model_id))
-    ids_by_model = {view.spec.model_id: view.placement_id for view in absent}
-    return [{"instance_id": instance_id, "model": model_id} for model_id, instance_id in ids_by_model.items()]
+    """List the replicas that are unloaded, or that a rollout has yet to place."""
+    return [
+        {"instance_id": view.placement_id, "model": view.spec.model_id, "status": view.replica.status}
+        for view in absent_replicas(state)
+    ]
 
 
 def _find_serving_ids(state: State, name: str, presets: Iterable[Preset]) -> list[str]:

@@ -45,7 +45,12 @@ from exo_cli.engine.core.scheduler.marks import Mark, Need
 from exo_cli.engine.core.scheduler.request_routing import instance_deleted_error
 from exo_cli.engine.core.scheduler.rescheduler import plan_relocation
 from exo_cli.engine.core.scheduler.reverts import will_revert
-from exo_cli.engine.core.scheduler.rollout_status import STOPPED_ADVICE, STOPPED_REMEDY, describe_revert, rollout_items
+from exo_cli.engine.core.scheduler.rollout_status import (
+    describe_revert,
+    rollout_item,
+    rollout_items,
+    suggest_accepting_revert,
+)
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, GenerationTask, TaskStatus
 from exo_cli.engine.rpc.context import RpcContext
@@ -71,7 +76,8 @@ class ResourceKind[ItemT](NamedTuple):
     """How to list and evaluate one kind of resource that clients can wait for.
 
     `keys` are the identifying fields, ID first. Every item has a `status`. `terminal_error` takes the ID and the item
-    (None if deleted) and returns an error if the resource cannot recover.
+    (None if deleted) and returns an error if the resource cannot recover. `select` lists only the item with an ID, for
+    a kind that can have thousands.
     """
 
     keys: tuple[str, ...]
@@ -80,6 +86,11 @@ class ResourceKind[ItemT](NamedTuple):
     is_ready: Callable[[ItemT, State], bool]
     is_running: Callable[[ItemT, State], bool]
     terminal_error: Callable[[str, ItemT | None, State], ExoError | None]
+    select: Callable[[State, str], list[ItemT]] | None = None
+
+    def list_candidates(self, node: RpcContext, state: State, name: str) -> list[ItemT]:
+        """Return the items among which a name or an ID selects."""
+        return (self.select and self.select(state, name)) or self.items(node, state)
 
     @property
     def id_key(self) -> str:
@@ -147,7 +158,7 @@ def _rollout_error(model_id: str, item: rpc.Rollout | None, state: State) -> Exo
     declaration = state.declarations[model_id]
     if declaration.error_message:
         message = f"the rollout of {model_id} has stopped: {describe_revert(declaration)}"
-        return BadStateError(message, Hint(STOPPED_REMEDY, STOPPED_ADVICE), code="instance_failed")
+        return BadStateError(message, suggest_accepting_revert(declaration), code="instance_failed")
     instance = state.instances.get(item["instance_id"] or "")
     if instance is None or is_obsolete(state, instance) or will_revert(state, declaration):
         return None
@@ -226,6 +237,7 @@ RESOURCE_KINDS: Mapping[str, ResourceKind[Any]] = {
         lambda item, _state: item["status"] == "ready",
         lambda item, _state: item["status"] in {"rolling", "ready"},
         _rollout_error,
+        lambda state, key: [rollout_item(state, state.declarations[key])] if key in state.declarations else [],
     ),
 }
 _BARE_NAME_KINDS = ("instance", "runner", "task", "node")
@@ -410,8 +422,8 @@ class WaitTarget:
             self._bind_to_latest_instance(state)
         if self._id is None:
             return self._bind_by_name(state)
-        list_items = self._kind.items
-        return next((item for item in list_items(self._node, state) if item[self._kind.id_key] == self._id), None)
+        items = self._kind.list_candidates(self._node, state, self._id)
+        return next((item for item in items if item[self._kind.id_key] == self._id), None)
 
     def _bind_by_name(self, state: State) -> JsonObject | None:
         """Bind the target to the first resource that its name selects, and return that resource as a JSON item.
@@ -420,7 +432,7 @@ class WaitTarget:
         """
         for kind_name in self._candidate_kinds:
             kind = RESOURCE_KINDS[kind_name]
-            items = kind.items(self._node, state)
+            items = kind.list_candidates(self._node, state, self._name)
             item: Any
             try:
                 if kind_name == "instance":
@@ -627,16 +639,17 @@ class WatchHandlers:
             return [WaitTarget(self._node, f"instance/{instance_id}", condition, existed=True)]
         if not (typed_names := params.get("targets")):
             raise UsageError("no targets to wait for", "exo wait --help")
-        names = [await resolve_model_name(self._node, name) for name in typed_names]
-        return [
-            WaitTarget(self._node, target, condition)
-            for name in names
-            for target in self._expand_model(name, condition)
-        ]
+        targets = list[str]()
+        for name in typed_names:
+            is_rollout = name.startswith("rollout/")
+            targets += (
+                [name] if is_rollout else self._expand_model(await resolve_model_name(self._node, name), condition)
+            )
+        return [WaitTarget(self._node, target, condition) for target in targets]
 
     def _expand_model(self, target: str, condition: str) -> list[str]:
-        """Expand a model into its unfinished rollout, or into one target per instance if it has several."""
-        if condition == "ready" and (rollouts := find_rollouts(self._node.state, target)):
+        """Expand a model into its rollout if it does not run as declared, or else into one target per instance."""
+        if condition in {"ready", "created"} and (rollouts := find_rollouts(self._node.state, target)):
             return [f"rollout/{declaration.model_id}" for declaration in rollouts]
         # `serves_model` also accepts a placement ID, which names one instance and so is not expanded.
         replicas = [

@@ -3,7 +3,8 @@
 import pytest
 
 from exo_cli.engine.core.placement.memory import estimate_memory, shard_bytes
-from exo_cli.engine.core.scheduler.instances import decide_place, select_context
+from exo_cli.engine.core.scheduler.instances import select_context
+from exo_cli.engine.core.scheduler.model_commands import decide_place
 from tests.support.builders import make_card, make_instance, make_node_facts, make_place_command, make_state
 from tests.support.machines import list_options
 from tests.support.tiers import sample_first

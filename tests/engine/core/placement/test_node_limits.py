@@ -7,8 +7,8 @@ from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.events import InstanceCreated, NodeDownloadProgress
 from exo_cli.engine.core.placement import plan_placement
 from exo_cli.engine.core.reducer import fold_event
-from exo_cli.engine.core.scheduler.instances import decide_place
 from exo_cli.engine.core.scheduler.marks import Need
+from exo_cli.engine.core.scheduler.model_commands import decide_place
 from exo_cli.engine.core.topology import is_significant_change
 from tests.support.builders import (
     MIB,

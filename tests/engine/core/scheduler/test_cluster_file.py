@@ -52,7 +52,7 @@ def test_placement(params, expected):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("contexts", [(128, 256), (None, 256), (256, None), (128, 128, 256)])
+@pytest.mark.parametrize("contexts", [(128, 256), (None, 256), (256, 128), (128, 128, 256)])
 def test_placements_of_one_model_with_different_options(contexts):
     cluster = Cluster(a=4)
     for context in contexts:
@@ -108,7 +108,7 @@ def test_invalid_unloaded(text):
 
 
 @pytest.mark.long
-def test_running_rollout_is_printed_as_declared_and_a_stopped_one_as_it_serves():
+def test_running_or_failed_rollout_is_printed_as_declared():
     cluster = Cluster(a=2)
     cluster.settle(table(128))
     cluster.apply(table(256))
@@ -116,7 +116,7 @@ def test_running_rollout_is_printed_as_declared_and_a_stopped_one_as_it_serves()
     assert "context = 256" in cluster.export()
     assert find_round_trip_change(cluster.state) is None
     assert cluster.load(failing_context=256) == ["m:128@a"]
-    assert check_round_trip(cluster, a=2) == {"m": {"replicas": 1, "context": 128}}
+    assert tomllib.loads(cluster.export())["models"] == {"m": {"replicas": 1, "context": 256}}
 
 
 @pytest.mark.parametrize("folder", ['a"b', "a\\b", "a\nb", "a\x7f\x9b\u202eb", "\U0001f600\U000e0001 ü", "a]#'"])

@@ -237,13 +237,15 @@ def test_replica_that_idles_out_before_the_old_one_has_drained_stays_saved(text)
 
 
 @pytest.mark.parametrize("reason", [DeleteReason.REQUESTED, DeleteReason.NODE_LOST])
-def test_forgetting_an_unloaded_model_withdraws_its_declaration(reason):
+def test_only_a_deletion_withdraws_the_declaration_of_an_unloaded_model(reason):
     cluster = Cluster(a=1)
     cluster.settle(table(128))
     [instance_id] = cluster.state.instances
     cluster.log(InstanceDeleted(instance_id=instance_id, reason=DeleteReason.IDLE))
     assert cluster.state.declarations["m"].unloaded_ids == (instance_id,)
     cluster.log(PlacementDeleted(placement_id=instance_id, reason=reason))
+    assert cluster.state.declarations["m"].n_replicas == 1
+    cluster.delete("m")
     assert cluster.state.declarations["m"].groups == ()
 
 
@@ -284,8 +286,8 @@ def test_place_and_delete_change_the_declaration():
     )
     cluster.place("m", context_tokens=256)
     assert ([spec.context_tokens for spec in cluster.state.declarations["m"].specs], cluster.settle()) == (
-        [128, 256],
-        ["m:128@a", "m:256@a"],
+        [256],
+        ["m:256@a"],
     )
 
 
@@ -392,7 +394,7 @@ def test_merge_keeps_a_placement_that_the_other_side_placed_another_beside(is_de
     cluster = Cluster(a=3)
     cluster.settle(table(128))
     other = cluster.split()
-    placed = other.place("m", context_tokens=256)["item"]
+    placed = other.place("m", context_tokens=256, new=True)["item"]
     if is_deleted:
         other.delete(placed["instance_id"])
     expected = other.settle()

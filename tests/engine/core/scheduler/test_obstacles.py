@@ -76,13 +76,11 @@ def test_limit_is_lifted_where_the_restart_interrupts_no_model():
     assert diagnostic.command.startswith("exo node restart node/host-b ")
 
 
-@pytest.mark.parametrize("constraint", [{"allowed": ("z",)}, {"min_nodes": 2}])
-def test_constrained_model_is_placed_again_before_it_is_deleted(constraint):
-    place, delete = diagnose({"a": {}}, **constraint).command.split(" && ")
-    assert place.startswith("exo place wanted")
-    assert "--new" in place
-    assert "nodes" not in place
-    assert delete == "exo delete i"
+@pytest.mark.parametrize(
+    ("constraint", "reset"), [({"allowed": ("z",)}, "--nodes ''"), ({"min_nodes": 2}, "--min-nodes 1")]
+)
+def test_constrained_model_is_placed_without_its_constraint(constraint, reset):
+    assert diagnose({"a": {}}, **constraint).command == f"exo place wanted --context 512 {reset}"
 
 
 def test_former_node_that_became_a_client_is_named():
@@ -92,4 +90,4 @@ def test_former_node_that_became_a_client_is_named():
 
 def test_remedy_keeps_the_other_options():
     command = diagnose({"a": {}}, allowed=("z",), pin=True, strategy="auto").command
-    assert command == "exo place wanted --strategy auto --context 512 --new --pin && exo delete i"
+    assert command == "exo place wanted --strategy auto --context 512 --pin --nodes ''"

@@ -86,7 +86,8 @@ async def run_chat(node):
 async def test_waiting_request_distinguishes_user_deletion_from_unload(reason):
     """Clients may place a model again after `no_instance`, but not after `instance_deleted`."""
     node = FakeNode("Loading", InstanceDeleted(instance_id="i", reason=reason))
-    code = "instance_deleted" if reason in {DeleteReason.REQUESTED, DeleteReason.DRAINED} else "no_instance"
+    by_user = {DeleteReason.REQUESTED, DeleteReason.DRAINED, DeleteReason.STOPPED}
+    code = "instance_deleted" if reason in by_user else "no_instance"
     assert await run_chat(node) == (["waiting"], "not_ready" if reason is DeleteReason.FAILED else code)
 
 
@@ -151,9 +152,7 @@ async def test_unsupported_feature_suggests_another_engine():
 
     with pytest.raises(BadStateError) as caught:
         await GenerationHandlers(FakeNode("Ready", streams=[[UNSUPPORTED]])).chat(CHAT_PARAMS, emit)
-    first, second = caught.value.hints
-    assert first == f"exo place {make_card().model_id} --engine mlx"
-    assert second.startswith("exo delete i ")
+    assert caught.value.hints == (f"exo place {make_card().model_id} --engine mlx",)
 
 
 CRASHED = Finish(task_id="t", sequence=9, reason="error", error="killed", code="runner_failed")

@@ -10,7 +10,7 @@ from exo_cli.engine.core.errors import ConflictError
 from exo_cli.engine.core.placement import evictions
 from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.reducer import apply
-from exo_cli.engine.core.scheduler.instances import decide_place
+from exo_cli.engine.core.scheduler.model_commands import decide_place
 from exo_cli.engine.rpc.handlers import instances, placement_resolver
 from exo_cli.engine.store.models import ModelStore
 from exo_cli.engine.store.progress import report_progress
@@ -28,7 +28,7 @@ from tests.support.fake_hub import write_stub_model
 
 @pytest.mark.parametrize(
     ("params", "contexts"),
-    [({}, [16_384]), ({"new": True}, [16_384, 32_768]), ({"context_tokens": 32_768}, [16_384, 32_768])],
+    [({}, [16_384]), ({"new": True}, [16_384] * 2), ({"new": True, "context_tokens": 32_768}, [16_384, 32_768])],
 )
 async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeypatch, params, contexts):
     card = make_card(context_length=32_768)
@@ -41,7 +41,7 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
     async def submit(command, _params):
         commit(decide_place(state, make_place_command(card, context_tokens=16_384, source=Source.OWNER), "rival", ()))
         commit(events := decide_place(state, command, "x", ()))
-        changed = "created" if events else "unchanged"
+        changed = "created" if any(event.type == "InstanceCreated" for event in events) else "unchanged"
         return CommandResult(command_id="x", status="committed", subject=[*state.instances][-1], changed=changed)
 
     async def resolve(_name):
@@ -147,7 +147,7 @@ async def test_path_does_not_reuse_the_instance_of_another_path_with_the_same_na
     )
     monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
     place, params = instances.InstanceHandlers(node).place_model, {"engine": "mlx", "dry_run": True}
-    assert (await place(params | {"model": first}))["item"]["changed"] == "unchanged"
+    assert (await place(params | {"model": first}))["item"]["instance_id"] == "i"
     with pytest.raises(ConflictError, match=f"already placed from {first}"):
         await place(params | {"model": second})
 

@@ -88,8 +88,8 @@ CHANGES = {
         "Return a ready instance that can serve a request. Load the model, or lengthen its context, if needed."
     ),
     "delete": Call(
-        "Begin to delete an instance. `unload` keeps its replica declared, and `drain` lets its requests finish.",
-        ("instance_id", "unload", "drain"),
+        "Begin to delete an instance or a model. `unload` keeps it declared, and `drain` lets its requests finish.",
+        ("instance_id", "unload", "cancel", "drain", "batch_id"),
     ),
     "keep": Call("Set an instance's idle timeout, or remove it with 0.", ("instance_id", "keep_alive_seconds")),
     "restart": Call("Restart all runners of an instance, given it or one of them.", ("instance_id", "runner_id")),

@@ -279,6 +279,7 @@ class Status(MasterLink):
     health: str
     faults: list[Fault]
     broken_links: NotRequired[list[BrokenLink]]
+    unloaded: NotRequired[list[str]]
     misplaced: NotRequired[list[MisplacedReplica]]
     overruled: NotRequired[list[OverruledDeclaration]]
     server: NotRequired[Server]
@@ -580,6 +581,8 @@ class Instance(Outcome, PlacementNotes, Residency, total=False):
     deleted: bool
     preset: str
     evicted: list[str]
+    replaced: list[str]
+    other_instances: list[str]
     missing_bytes: int
     needed_bytes: int
     usable_bytes: dict[str, int]

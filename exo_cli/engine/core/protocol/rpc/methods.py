@@ -271,7 +271,7 @@ class ModelList(ListResult[items.Model]):
 class InstanceList(ListResult[items.Instance]):
     """All instances. `matches` has the IDs of those that would serve a request for `model`, if that was given.
 
-    `unloaded` has the `model` and last `instance_id` of each unloaded replica whose model has no instance.
+    `unloaded` has the `model`, last `instance_id` and `status` of each replica that is `unloaded` or `unplaced`.
     With `details`, `weights` has an identifier for each distinct set of weights among the matches, and `sources`
     describes each match. `adopted_digests` has what the tag of each match on a reachable Ollama now points to.
     """
@@ -288,6 +288,7 @@ class PlaceParams(CommandMetadata, total=False):
 
     Attributes:
         context: Another name for `context_tokens`.
+        defaults: The options that are only the caller's defaults, and so do not change a declared model.
         again: Load or resize a replica for a request, and leave the declaration as it is.
         takes_turns: The client repeats the call while instances in use block it, so they must eventually yield.
         stored_only: Refuse a model that would have to be downloaded from the hub.
@@ -322,6 +323,7 @@ class PlaceParams(CommandMetadata, total=False):
     pin: bool
     force: bool
     overcommit: bool
+    defaults: list[str]
     again: bool
     takes_turns: bool
     stored_only: bool
@@ -385,14 +387,15 @@ class ApplyParams(CommandMetadata, total=False):
     Attributes:
         models: For each, its `replicas`, how many may stay `unloaded`, and the parameters of `place`. Errors call it by
             its `name`. A repeated name adds a group with other options.
-        undo: Instead of `models`, the model to take back to `to_revision`, by default its previous one.
+        undo: Instead of `models`, one or more models to take back to `to_revision`, by default their previous one. An
+            empty list stands for those that the last command changed.
         adopted: The adopted models to compare, and to keep from `prune`. Only `exo` on a node's own machine adopts one.
         prune: Also delete every other model, and other adopted replicas.
         dry_run: Only return the changes.
     """
 
     models: list[JsonObject]
-    undo: str
+    undo: str | list[str]
     to_revision: int | None
     adopted: list[AdoptedModel]
     prune: bool
@@ -438,12 +441,16 @@ check_weights = Method("check_weights", WeightsParams, ListResult[items.Fault], 
 class InstanceParams(CommandMetadata, total=False):
     """An instance or runner. A `keep_alive_seconds` of 0 removes the idle timeout.
 
-    A deletion with `unload` keeps the replica declared, and one with `drain` lets running requests finish first.
+    A deletion by a model's name takes all its replicas. One with `unload` keeps them declared, and with `cancel` too,
+    their requests do not load them again. With `drain`, those finish first. Deletions that share a `batch_id` are
+    undone together.
     """
 
     instance_id: str | None
     unload: bool
+    cancel: bool
     drain: bool
+    batch_id: str
     runner_id: str
     keep_alive_seconds: int | None
 

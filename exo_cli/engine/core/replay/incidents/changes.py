@@ -4,43 +4,61 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
 from exo_cli.engine.core.declaration import Declaration
-from exo_cli.engine.core.desired_state import serving_instances
-from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.desired_state import replica_of, serving_instances
+from exo_cli.engine.core.health import ConditionKind
+from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.replay.incidents.faults import RUNNER_KINDS, Incident, Position
 from exo_cli.engine.core.scheduler.revision_json import compare_revisions
-from exo_cli.engine.core.scheduler.rollout_status import STOPPED_ADVICE, STOPPED_REMEDY, rollout_item
+from exo_cli.engine.core.scheduler.rollout_status import rollout_item, suggest_accepting_revert
 from exo_cli.engine.core.scheduler.spec_differences import format_differences
 from exo_cli.engine.core.state import State
 
 _REVISION_FAULTS = RUNNER_KINDS | {"download_failed", "rollout_blocked"}
 MAX_CHANGES = 200
+MAX_INSTANCES = 100
 SUSPECT_SECONDS = 600.0
-"""How long after a change a fault may be its effect. A reverted revision is the cause until its revert."""
+"""How long after a change a fault may be its effect. A failed revision is the cause until it is marked."""
 
 
 @dataclass(slots=True)
 class Change:
-    """A revision of `model_id`, or a drain or upgrade of `node_id`. A reverted revision has a `revert` incident."""
+    """A revision of `model_id`, or a drain or upgrade of `node_id`.
+
+    A revision runs until `end`, and has created `instance_ids`. One that has failed has a `revert` incident.
+    """
 
     start: Position
     description: str
     model_id: str = ""
     node_id: str = ""
     revision_number: int | None = None
+    end: Position | None = None
+    instance_ids: list[str] = field(default_factory=list[str])
     revert: Incident | None = None
 
     def may_explain(self, incident: Incident) -> bool:
-        """Return whether an incident concerns this change's model or host, and began soon after it."""
+        """Return whether an incident concerns this change's host or what it made run, and began soon after it."""
         if incident.start.index < self.start.index:
             return False
         if self.node_id:
             is_same_subject = incident.node_id == self.node_id and not incident.is_deliberate
         else:
-            model_ids = {incident.model_id, *(outage.served_id for outage in incident.outages)}
-            is_same_subject = self.model_id in model_ids and incident.kind in _REVISION_FAULTS
+            is_same_subject = self._has_run(incident)
         if self.revert:
             return is_same_subject and incident.start.index <= self.revert.start.index
         return is_same_subject and incident.start.is_within(SUSPECT_SECONDS, self.start)
+
+    def _has_run(self, incident: Incident) -> bool:
+        """Return whether an incident is a fault of an instance of this revision, or of its rollout."""
+        runner_id = incident.runner_id
+        if incident.condition and incident.condition.kind is ConditionKind.RUNNER_STALLED:
+            runner_id = incident.condition.subject
+        elif incident.kind not in _REVISION_FAULTS:
+            return False
+        if runner_id:
+            return instance_id_from_runner_id(runner_id) in self.instance_ids
+        model_ids = {incident.model_id, *(outage.served_id for outage in incident.outages)}
+        return self.model_id in model_ids and (self.end is None or incident.start.index <= self.end.index)
 
 
 @dataclass(slots=True)
@@ -48,7 +66,8 @@ class ChangeHistory:
     """The latest changes, oldest first, and the values in the last state, from which the next one shows."""
 
     changes: list[Change] = field(default_factory=list[Change])
-    revision_numbers: dict[str, int] = field(default_factory=dict[str, int])
+    running_numbers: dict[str, int] = field(default_factory=dict[str, int])
+    instance_ids: list[str] = field(default_factory=list[str])
     blocked_since: dict[str, Position] = field(default_factory=dict[str, Position])
     cordoned_ids: list[str] = field(default_factory=list[str])
     versions: dict[str, str] = field(default_factory=dict[str, str])
@@ -56,8 +75,9 @@ class ChangeHistory:
     def observe(self, state: State, now: Position) -> None:
         """Note the changes that have led to a state."""
         for model_id, declaration in state.declarations.items():
-            if self.revision_numbers.get(model_id, declaration.revision.number) != declaration.revision.number:
-                self._add_revision(state, declaration, now)
+            number = declaration.running.number
+            if (previous_number := self.running_numbers.get(model_id, number)) != number:
+                self._switch_revision(state, declaration, previous_number, now)
             if declaration.obstacle:
                 self.blocked_since.setdefault(model_id, now)
             else:
@@ -66,6 +86,7 @@ class ChangeHistory:
             if change.revert and change.revert.cleared is None:
                 current = state.declarations.get(change.model_id)
                 change.revert.cleared = None if current and current.error_message else now
+        self._assign_new_instances(state)
         for node_id in state.cordons:
             if node_id not in self.cordoned_ids:
                 self.changes.append(Change(now, f"the drain of {node_id}", node_id=node_id))
@@ -74,26 +95,37 @@ class ChangeHistory:
                 description = f"the upgrade of {node_id} (exo {old} -> {node.facts.version})"
                 self.changes.append(Change(now, description, node_id=node_id))
             self.versions[node_id] = node.facts.version
-        self.revision_numbers = {key: each.revision.number for key, each in state.declarations.items()}
+        self.running_numbers = {key: each.running.number for key, each in state.declarations.items()}
         self.cordoned_ids = list(state.cordons)
         del self.changes[:-MAX_CHANGES]
 
-    def _add_revision(self, state: State, declaration: Declaration, now: Position) -> None:
-        model_id, revision = declaration.model_id, declaration.revision
-        if not declaration.history:
-            return
-        previous = declaration.history[-1]
-        last = next((change for change in reversed(self.changes) if change.model_id == model_id), None)
-        if revision.action == "revert" and declaration.error_message and last and last.revert is None:
-            cause = f"{last.description} failed: {declaration.error_message}"
+    def _find_running(self, model_id: str) -> Change | None:
+        return next((each for each in reversed(self.changes) if each.model_id == model_id and not each.end), None)
+
+    def _assign_new_instances(self, state: State) -> None:
+        for instance_id, instance in state.instances.items():
+            view = None if instance_id in self.instance_ids else replica_of(state, instance)
+            if view and view.is_declared and (change := self._find_running(view.spec.model_id)):
+                change.instance_ids = [*change.instance_ids, instance_id][-MAX_INSTANCES:]
+        self.instance_ids = list(state.instances)
+
+    def _switch_revision(self, state: State, declaration: Declaration, previous_number: int, now: Position) -> None:
+        """End the change of the revision that ran, and begin that of the one which runs now."""
+        model_id, running = declaration.model_id, declaration.running
+        previous = next((each for each in declaration.revisions if each.number == previous_number), None)
+        if last := self._find_running(model_id):
+            last.end = now
+        if last and previous and previous.error_message and declaration.error_message:
+            cause = f"{last.description} failed: {previous.error_message}"
             last.revert = Incident("rollout_reverted", "change", now, "", cause, model_id=model_id)
-            last.revert.note = f"the cluster went back to revision {revision.restores}"
-            last.revert.remedy = Hint(STOPPED_REMEDY, STOPPED_ADVICE)
+            number = running.restores if running.action == "revert" else running.number
+            last.revert.note = f"the cluster went back to revision {number}"
+            last.revert.remedy = suggest_accepting_revert(declaration)
         # A first placement or a deletion says nothing that the fault does not.
-        if previous.specs and declaration.specs:
-            values = format_differences(compare_revisions(state, previous.specs, declaration.specs))
-            description = f"revision {revision.number} of {model_id} ({values})"
-            self.changes.append(Change(now, description, model_id, revision_number=revision.number))
+        if previous and previous.specs and running.specs:
+            values = format_differences(compare_revisions(state, previous.specs, running.specs))
+            description = f"revision {running.number} of {model_id} ({values})"
+            self.changes.append(Change(now, description, model_id, revision_number=running.number))
 
     def iter_blocked_rollouts(self, state: State) -> Iterator[Incident]:
         """Yield an ongoing incident for each rollout whose next replica cannot be placed in the last state."""
