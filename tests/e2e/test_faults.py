@@ -192,7 +192,8 @@ def test_download_failure_reports_reason_with_bounded_log_growth(home):
     # At most one record each for pending, ongoing (only after one second) and failed.
     assert new_types.count("NodeDownloadProgress") <= 3
     assert len(new_types) <= 9
-    assert count_own_bytes(home) - before <= 4000
+    # The declaration and the instance each take about 2,600 bytes, once.
+    assert count_own_bytes(home) - before <= 7000
 
 
 def test_killed_node_leaves_no_orphans_and_recovers_from_log(home, scripts):
