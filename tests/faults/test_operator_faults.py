@@ -11,6 +11,7 @@ import pytest
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
 from tests.e2e.cluster import wait_until
+from tests.support.command_lines import add_defaults
 from tests.support.fake_hub import REQUIRED_FILES, SKIP_MODEL_CHECK, WEIGHTS_FILE, FakeHub, make_safetensors, serve_hub
 from tests.support.tiers import sample
 
@@ -29,7 +30,7 @@ def form_cluster(new_home, script):
             home.environment |= environment
             write_secret(home.paths.secret, secret)
             home.boot = lambda *argv, home=home, name=name, peer=None: home.start(
-                "--no-beacon", *argv, engine=engine, name=name, peer=peer
+                *add_defaults(argv, ["--no-beacon"]), engine=engine, name=name, peer=peer
             )
             home.boot(*(() if homes else options), peer=homes[0] if homes else None)
             homes.append(home)
@@ -105,7 +106,7 @@ def test_locked_out_node_says_so(form_cluster, role):
         wait_for_loss(desk)
         desk.exo("cluster", "rotate", "--yes").ok()
     wait_for_fault(lap, "lap is locked out if it missed")
-    assert "restart" not in lap.exo("status", "--check").failed(7, "exo cluster leave", "exo cluster join").err
+    assert "restart" not in lap.exo("status", "--check").failed(7, "exo cluster invite", "exo cluster join").err
     wait_for_loss(lap)
     assert summarize(lap) == [("secret_mismatch", "desk")]
     desk.exo("status", "--wait", "1m").ok()

@@ -181,7 +181,7 @@ CONDITION_TYPES: Final[Mapping[ConditionKind, ConditionType]] = {
             "{host} has another cluster secret, so {peer} is locked out if it missed an exo cluster rotate",
             Hint(
                 "exo cluster invite",
-                "rejoin the outdated one; if {host} switched clusters, exo cluster rotate on {peer}",
+                "exo cluster join on the outdated one; if {host} left, exo cluster rotate on {peer}",
             ),
         ),
     ),
