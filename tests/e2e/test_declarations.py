@@ -243,6 +243,21 @@ def test_prune_stops_if_its_successor_cannot_load(home, version):
     assert list(export(home)) == ["pruned"]
 
 
+@pytest.mark.parametrize("client", ["ollama", "launch"])
+def test_longer_context_resizes_one_replica_and_leaves_the_declaration(home, ask_ollama, client):
+    text = TWO_REPLICAS.format(client)
+    apply(home, text).ok()
+    declared = export(home)
+    if client == "ollama":
+        ask_ollama(client, options={"num_ctx": 4096})
+    else:
+        home.exo("launch", "-m", client, "--context", "4k", "--", "true").ok()
+    wait_until(lambda: list_instances(home, client, "context_tokens") == [2048, 4096], "the old instance to end")
+    assert export(home) == declared
+    assert list_revisions(home, client) == [("apply", None, "current")]
+    home.exo("diff", "-f", "-", stdin=text).ok()
+
+
 def test_keep_alive_of_a_client_unloads_but_is_not_declared(home, ask_ollama):
     apply(home, TWO_REPLICAS.format("kept")).ok()
     declared = export(home)["kept"]
