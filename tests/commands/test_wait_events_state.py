@@ -233,8 +233,3 @@ def test_delete_all_requires_confirmation(exo, node):
     assert (outcome.code, outcome.out, outcome.err) == (0, "", "no instances\n")
     assert exo("delete", "--all", "i-a").code == 2
     assert exo("delete").code == 2
-
-
-def _handle_delete(params):
-    return {"item": {"instance_id": params["instance_id"], "status": "deleting"}}
-    yield {}

@@ -8,7 +8,7 @@ Two kinds of failure block an instance's restart. A *terminal* one is not retrie
 `declaration_reducer` has the handlers that maintain the desired state.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from typing import Any, Final
 
@@ -307,6 +307,14 @@ def fold_event(state: State, event: Event, index: int, at: datetime | None) -> N
     """Apply a bare event to the state in place. Upstream exo logs have no terms, origins or timestamps."""
     handlers = IMPLICIT_HANDLERS if _is_implicit(event) else _EVENT_HANDLERS
     handlers[type(event)](state, event, index, at)
+
+
+def state_after(state: State, events: Iterable[Event]) -> State:
+    """Return a copy of the state with some events applied, for planning."""
+    state = state.copy()
+    for event in events:
+        fold_event(state, event, state.index, None)
+    return state
 
 
 def _is_implicit(event: Event) -> bool:

@@ -69,7 +69,7 @@ class ReplicaCounter:
         self._satisfying_by_host = Counter[str]()  # Only the replicas that satisfy the command.
         self._by_host = Counter[str]()
         self._by_node = Counter[str]()
-        model_id = (command.adapter or command.model_card).model_id
+        model_id = command.served_card.model_id
         declaration = state.declarations.get(model_id)
         obsolete_ids = declaration.obsolete_ids if declaration else ()  # These may differ only in weights.
         for instance in state.instances.values():

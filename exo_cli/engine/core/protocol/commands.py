@@ -61,6 +61,10 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
     has_float32_cache: bool = False
 
     @property
+    def served_card(self) -> ModelCard:
+        return self.adapter or self.model_card
+
+    @property
     def is_declaring(self) -> bool:
         return self.source is Source.OWNER
 

@@ -29,7 +29,7 @@ from exo_cli.engine.core.model_spec import ModelSpec
 from exo_cli.engine.core.placement.ledger import has_failed_permanently
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import DeclareModels
-from exo_cli.engine.core.reducer import fold_event
+from exo_cli.engine.core.reducer import fold_event, state_after
 from exo_cli.engine.core.runners import RunnerReady
 from exo_cli.engine.core.scheduler.converger import build_request
 from exo_cli.engine.core.scheduler.declarations import decide_declare
@@ -100,9 +100,7 @@ def preview_declaration(state: State, command: DeclareModels) -> Preview:
 
 
 def _preview(state: State, command: DeclareModels) -> Preview:
-    state = state.copy()
-    for event in decide_declare(state, command, "dry-run"):
-        fold_event(state, event, state.index, None)
+    state = state_after(state, decide_declare(state, command, "dry-run"))
     dropped_ids = [key for key, each in state.declarations.items() if each.obsolete_ids]
     dropped_ids = [key for key in dropped_ids if command.prune or key in command.dropped_ids]
     listed_ids = [spec.model_id for spec in command.specs if spec.model_id in state.declarations]

@@ -128,7 +128,7 @@ def list_replaced(state: State, edit: Edit) -> list[Instance]:
 
 def list_reset_flags(state: State, command: PlaceInstance) -> list[str]:
     """Return the flags with which a suggested command drops the declared constraints that it does not have."""
-    specs = get_declaration(state, (command.adapter or command.model_card).model_id).revision.specs
+    specs = get_declaration(state, command.served_card.model_id).revision.specs
     is_needed = {
         "--nodes ''": not command.nodes and any(spec.nodes for spec in specs),
         "--min-nodes 1": command.min_nodes == 1 and not command.layers and any(spec.min_nodes > 1 for spec in specs),

@@ -71,7 +71,7 @@ def matching_instances(state: State, command: PlaceInstance) -> list[Instance]:
     """
     placed = [instance for instance in state.instances.values() if satisfies_command(instance, command)]
     # `follow_hosts` returns a pending placement's lost instance, updated with the new IDs of hosts that have rejoined.
-    replicas = get_declaration(state, (command.adapter or command.model_card).model_id).iter_replicas()
+    replicas = get_declaration(state, command.served_card.model_id).iter_replicas()
     lost = (follow_hosts(state, replica.pending) for _, replica in replicas if replica.pending)
     return [
         *prefer_not_draining(state, placed),

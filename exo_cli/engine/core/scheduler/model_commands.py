@@ -3,7 +3,7 @@
 That step makes the command's reply and exit code immediate. The reconciler takes the rest.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 
 from exo_cli.engine.core.declaration import Declaration, Replica, Source
 from exo_cli.engine.core.desired_state import (
@@ -20,7 +20,7 @@ from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.model_spec import SCHEDULING_KEYS
 from exo_cli.engine.core.placement import without_instances
 from exo_cli.engine.core.protocol.commands import DeleteInstance, PlaceInstance
-from exo_cli.engine.core.reducer import fold_event
+from exo_cli.engine.core.reducer import state_after
 from exo_cli.engine.core.scheduler.converger import MAX_PLANNED_REPLICAS, build_request, update_rollout
 from exo_cli.engine.core.scheduler.declarations import Change, amend_replicas, build_declaration, declaration_event
 from exo_cli.engine.core.scheduler.edits import Edit, edit_declaration, list_replaced
@@ -55,7 +55,7 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
     declared = [declaration_event(edit.changes)] if edit.is_change else []
     amendments = amend_replicas(state, edit.changes[0].declaration)
     events: list[Event] = [*declared, *amendments]
-    after = _fold(state, events)
+    after = state_after(state, events)
     if edit.existing:
         return *events, *_wake_replicas(after, edit.group.spec.model_id)
     if edit.replica.status == "unplaced":
@@ -67,17 +67,9 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
             return rejection
         # Only a load at once can evict or overcommit, so the instances in its way cannot wait for a rollout.
         deletions = [event for old in replaced for event in deletion_events(state, old.instance_id, DeleteReason.MOVED)]
-        events, after = [*events, *deletions], _fold(after, deletions)
+        events, after = [*events, *deletions], state_after(after, deletions)
     loads = _load(after, _build_load(after, command, edit), command_id, busy)
     return loads if isinstance(loads, Rejection) else (*events, *loads)
-
-
-def _fold(state: State, events: Iterable[Event]) -> State:
-    """Return a copy of the state after some events."""
-    state = state.copy()
-    for event in events:
-        fold_event(state, event, state.index, None)
-    return state
 
 
 def _name_replica(state: State, edit: Edit, command_id: str) -> Edit:
@@ -109,7 +101,7 @@ def _load(state: State, command: PlaceInstance, command_id: str, busy: Collectio
     if len(view.declaration.unloaded_ids) < 2 or not any(isinstance(event, InstanceCreated) for event in events):
         return events
     # A command's last event names its instance, so this one goes first.
-    return *_wake_replicas(_fold(state, events), view.spec.model_id), *events
+    return *_wake_replicas(state_after(state, events), view.spec.model_id), *events
 
 
 def _wake_replicas(state: State, model_id: str) -> list[Event]:

@@ -30,7 +30,7 @@ from exo_cli.engine.core.events import (
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.protocol.commands import MergePlacements
-from exo_cli.engine.core.reducer import fold_event
+from exo_cli.engine.core.reducer import state_after
 from exo_cli.engine.core.scheduler.declarations import amend_replicas, declaration_event, is_known, merge_declaration
 from exo_cli.engine.core.scheduler.instances import placement_deletion_events, termination_events
 from exo_cli.engine.core.scheduler.pause import find_pause, pause_events
@@ -217,9 +217,7 @@ def decide_merge(state: State, command: MergePlacements, command_id: str) -> tup
     restored_ids = [event.instance.placement_id for event in events if isinstance(event, PlacementRestored)]
     if not unknown and not restored_ids:
         return tuple(events)
-    merged_state = state.copy()
-    for event in events:
-        fold_event(merged_state, event, state.index, None)
+    merged_state = state_after(state, events)
     changes = [merge_declaration(merged_state, each, command_id) for each in unknown]
     # A restored instance has missed what the winning side declared meanwhile, such as a pin.
     views = filter(None, (find_replica(merged_state, placement_id) for placement_id in restored_ids))

@@ -208,7 +208,7 @@ def _build_option(state: State, row: _Row, variant: Variant, winner: Outcome, au
     `is_chosen` marks the plan that this request gets, and `is_auto` the plan that it would get with `--strategy auto`.
     """
     command = variant.command
-    model_id = (command.adapter or command.model_card).model_id
+    model_id = command.served_card.model_id
     row_fields = {"model": model_id, "engine": command.engine, "strategy": row.strategy, "n_nodes": row.n_nodes}
     if isinstance(row.result, str):  # The row has no plan, only the reason why.
         return PlanOption.model_validate({**row_fields, "why_not": row.result})

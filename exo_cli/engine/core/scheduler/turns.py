@@ -39,7 +39,7 @@ class TurnQueue:
 
     def admit(self, state: State, command: PlaceInstance, decision: Decision, now: float, at: datetime) -> Decision:
         """Return the decision about a placement, or a rejection if it evicts out of turn. Queue a blocked model."""
-        model_id = (command.adapter or command.model_card).model_id
+        model_id = command.served_card.model_id
         if isinstance(decision, Rejection):
             blocker_ids = cast("list[str]", decision.details.get("in_use", []))
         else:

@@ -204,7 +204,7 @@ class ApplyHandlers:
         resolver = PlacementResolver(node, remote_cards)
         resolved = await resolver.resolve(cast("rpc.PlaceParams", {**options, "force": True}))  # Deletions may follow.
         command = await plan_in_thread(node, _choose_command, resolved)
-        placements = model_placements(node.state, (command.adapter or command.model_card).model_id).values()
+        placements = model_placements(node.state, command.served_card.model_id).values()
         for key, card in cards_without_digest(command).items():
             if any(_needs_digest(getattr(instance, key), card) for instance in placements):
                 command = copy_with(command, {key: await node.store.add_digest(card)})
@@ -268,7 +268,7 @@ def _choose_command(state: State, resolved: ResolvedPlacement) -> PlaceInstance:
     request = replace(resolved.request, formats=resolved.request.formats[:1])
     if find_existing_instance(state, resolved.command):
         return choose_variant(state, request).command
-    model_id = (resolved.command.adapter or resolved.command.model_card).model_id
+    model_id = resolved.command.served_card.model_id
     return choose_variant(without_instances(state, model_placements(state, model_id).values()), request).command
 
 

@@ -298,7 +298,7 @@ class PlacementResolver:
         declared = await self._find_declared(name, params)
         name, params, stated = self._keep_declared_options(declared, name, params)
         resolved = await self._resolve_with_notes(name, params)
-        served_card = resolved.command.adapter or resolved.command.model_card
+        served_card = resolved.command.served_card
         edit: dict[str, object] = {"source": Source.OWNER, "stated": stated}
         if declared and declared.model_id != served_card.model_id:
             edit["other_format"] = declared.model_id
