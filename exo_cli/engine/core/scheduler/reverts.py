@@ -5,10 +5,11 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.declaration import MAX_FAULTS, Declaration, Revision, has_version
 from exo_cli.engine.core.desired_state import instances_of, model_placements, placement_instances, replica_of, spec_of
-from exo_cli.engine.core.events import Event, RevisionFailed
+from exo_cli.engine.core.events import Event, InstanceTerminating, RevisionFailed
 from exo_cli.engine.core.failure_causes import Defect, FailureCause
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.instance_json import instance_status
+from exo_cli.engine.core.reducer import state_after
 from exo_cli.engine.core.scheduler.declarations import amend_replicas, redeclare
 from exo_cli.engine.core.scheduler.marks import Step
 from exo_cli.engine.core.scheduler.model_specs import is_broken
@@ -115,11 +116,16 @@ def _fall_back(state: State, declaration: Declaration, fallback: Fallback, error
     model_id, revision = declaration.model_id, fallback.revision
     placements = model_placements(state, model_id)
     change = redeclare(state, model_id, revision.specs, placements, f"revert-{state.index}", revision.n_unloaded)
-    yield RevisionFailed(
+    mark = RevisionFailed(
         model_id=model_id,
         numbers=fallback.numbers,
         error_message=error_message,
         groups=change.declaration.groups,
         obsolete_ids=change.obsolete_ids,
     )
+    yield mark
     yield from amend_replicas(state, change.declaration)
+    marked_state = state_after(state, [mark])
+    for instance in instances_of(marked_state, change.obsolete_ids):
+        if is_condemned(marked_state, instance) and not instance.is_terminating:
+            yield InstanceTerminating(instance_id=instance.instance_id)

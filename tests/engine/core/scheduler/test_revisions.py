@@ -12,6 +12,8 @@ from exo_cli.engine.core.events import (
     TaskCreated,
     TaskStatusUpdated,
 )
+from exo_cli.engine.core.placement.eligibility import is_closed
+from exo_cli.engine.core.scheduler.reverts import plan_revert
 from exo_cli.engine.core.scheduler.revision_json import revision_items
 from exo_cli.engine.core.scheduler.rollout_status import rollout_faults
 from exo_cli.engine.core.state import MAX_DELETED_DECLARATIONS
@@ -116,6 +118,22 @@ def test_version_is_reverted_only_if_it_keeps_crashing_before_its_first_answer(h
     cluster.step()
     run_reconciler(cluster.state)  # A reverted version ends at once, so that it loses no further request.
     assert [each.context_tokens for each in cluster.state.instances.values()] == [context]
+
+
+@pytest.mark.parametrize("n_replicas", [1, 2])
+def test_version_takes_no_request_once_it_is_marked_for_its_faults(n_replicas):
+    cluster = Cluster(a=4)
+    for context in (128, 256):
+        cluster.settle(table(context, n_replicas))
+    for number in range(MAX_FAULTS):
+        task = make_task(f"t{number}", next(iter(cluster.state.instances)))
+        cluster.log(TaskCreated(task_id=task.task_id, task=task))
+        cluster.log(
+            TaskStatusUpdated(task_id=task.task_id, task_status=TaskStatus.FAILED, error_message="generation_failed")
+        )
+    cluster.log(*plan_revert(cluster.state))
+    assert [is_closed(cluster.state, each) for each in cluster.state.instances.values()] == [True] * n_replicas
+    assert cluster.settle() == ["m:128@a"] * n_replicas
 
 
 def test_newest_revision_without_a_mark_runs():
