@@ -10,7 +10,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from exo_cli.commands import COMMANDS
-from exo_cli.engine.core.placement.engines import ENGINES
+from exo_cli.engine.core.engines import ENGINES
 from exo_cli.engine.core.strategies import STRATEGIES
 from exo_cli.engine.inference import ENGINES as INFERENCE
 

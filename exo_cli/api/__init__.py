@@ -12,7 +12,8 @@ _NAMES_BY_MODULE = {
     "exo_cli.config.file_lists": ("FileLister", "SkipReason"),
     "exo_cli.config.input_files": ("IMAGE_SUFFIXES",),
     "exo_cli.engine.client.async_client": ("AsyncClient",),
-    "exo_cli.engine.core.chunks": ("Embeddings", "Usage"),
+    "exo_cli.engine.core.chunks": ("Embeddings", "GeneratedToken", "Usage"),
+    "exo_cli.engine.core.engine_descriptor": ("EngineDescriptor",),
     "exo_cli.engine.core.images": ("Image", "ImageProgress"),
     "exo_cli.engine.core.sampling": ("Sampling",),
     "exo_cli.engine.core.tasks": ("ChatMessage", "ChatParams", "EmbeddingParams", "GenerationParams", "ImageParams"),
@@ -31,7 +32,9 @@ if TYPE_CHECKING:
     from exo_cli.config.input_files import IMAGE_SUFFIXES as IMAGE_SUFFIXES
     from exo_cli.engine.client.async_client import AsyncClient as AsyncClient
     from exo_cli.engine.core.chunks import Embeddings as Embeddings
+    from exo_cli.engine.core.chunks import GeneratedToken as GeneratedToken
     from exo_cli.engine.core.chunks import Usage as Usage
+    from exo_cli.engine.core.engine_descriptor import EngineDescriptor as EngineDescriptor
     from exo_cli.engine.core.images import Image as Image
     from exo_cli.engine.core.images import ImageProgress as ImageProgress
     from exo_cli.engine.core.sampling import Sampling as Sampling

@@ -11,6 +11,7 @@ from pydantic import AfterValidator, Field
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import MAX_DEVICES, DeviceReservation, OffloadPlan
+from exo_cli.engine.core.engines import ADOPTED, MLX, engine_profile
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.ids import Identifier, ModelName, NodeId, RunnerId
@@ -212,7 +213,7 @@ class Instance(ResolvedOptions):
     instance_id: Identifier
     model_card: ModelCard
     strategy: StrategyName = "pipeline"
-    engine: str = "mlx"
+    engine: str = MLX
     context_tokens: int = Field(ge=1)
     shards: tuple[Shard, ...] = Field(min_length=1)
     keep_alive_seconds: int | None = Field(default=None, ge=1)
@@ -265,18 +266,23 @@ class Instance(ResolvedOptions):
 
     @property
     def uses_rpc(self) -> bool:
-        """Whether llama.cpp splits it. Rank 0 then has all its files and dials every other rank; there is no ring."""
-        return self.engine == "llamacpp" and len(self.shards) > 1
+        """Whether it is split as a star. Rank 0 then has all its files and dials every other rank; there is no ring."""
+        return engine_profile(self.engine).splitting == "star" and len(self.shards) > 1
 
     @property
     def prefers_tls(self) -> bool:
         """Whether the traffic between ranks is encrypted."""
-        return self.uses_rpc or (self.engine == "mlx" and self.effective_transport == "tls")
+        return self.uses_rpc or (self._can_encrypt_ring and self.effective_transport == "tls")
 
     @property
     def effective_transport(self) -> Transport:
         """The transport in force. On an engine that can encrypt, only the user chooses one that does not."""
-        return self.transport or ("tls" if self.engine == "mlx" or self.uses_rpc else "tcp")
+        return self.transport or ("tls" if self._can_encrypt_ring or self.uses_rpc else "tcp")
+
+    @property
+    def _can_encrypt_ring(self) -> bool:
+        profile = engine_profile(self.engine)
+        return profile.splitting == "ring" and "tls" in profile.transports
 
     @property
     def shares(self) -> tuple[int, ...]:
@@ -299,7 +305,7 @@ class Instance(ResolvedOptions):
         """The draft source in use. The default is prompt lookup on mlx, and on llama.cpp what its plan enables."""
         if offload := self.shards[0].offload:
             return self.draft or offload.default_draft
-        return self.draft or ("lookup" if self.engine == "mlx" else "none")
+        return self.draft or engine_profile(self.engine).default_draft
 
     @property
     def has_expert_cache(self) -> bool:
@@ -339,7 +345,7 @@ class Instance(ResolvedOptions):
     def weights_instance(self) -> Instance:
         """The instance that says which weight files each node needs: this one, or with RPC all files on rank 0."""
         if self.is_adopted:  # Under its own name, its empty download would pass for the files of a native replica.
-            return self._make_rank0_component(self.model_card.model_copy(update={"model_id": "adopted"}))
+            return self._make_rank0_component(self.model_card.model_copy(update={"model_id": ADOPTED}))
         return self._make_rank0_component(self.model_card) if self.uses_rpc else self
 
     def _make_rank0_component(self, card: ModelCard) -> Instance:

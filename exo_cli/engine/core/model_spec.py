@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Literal, Self
 from pydantic import Field
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.engines import MLX
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.instance import Instance, RequestedStrategy, ResolvedOptions, display_value
 from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with
@@ -45,7 +46,7 @@ class ModelSpec(ResolvedOptions, PlacementOptions):
     stated: tuple[OptionKey, ...] = ()
     node_names: tuple[str, ...] = ()
     strategy: RequestedStrategy | None = None
-    engine: str = Field(default="mlx", max_length=4096)
+    engine: str = Field(default=MLX, max_length=4096)
     nodes: tuple[Identifier, ...] = ()
     layers: tuple[Annotated[int, Field(ge=1, le=10_000)], ...] | None = None
     keep_alive_seconds: int | None = Field(default=None, ge=1)

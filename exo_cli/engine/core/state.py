@@ -6,7 +6,7 @@ state and only the reducer mutates it, so call `copy()` to retain a snapshot.
 
 import hashlib
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import MISSING, dataclass, field, fields
 from datetime import datetime
 from typing import cast, dataclass_transform
@@ -206,6 +206,10 @@ class State:
             if replica.pending is not None
         }
 
+    def iter_facts(self) -> Iterator[NodeFacts]:
+        """Iterate over the facts of the members."""
+        return (node.facts for node in self.nodes.values())
+
     def all_nodes(self) -> dict[str, Node]:
         """Return the nodes whose runners may hold memory."""
         return self.nodes
@@ -317,6 +321,10 @@ class State:
 @dataclass(slots=True)
 class _ReachableView(State):
     silent_nodes: dict[str, Node] = field(default_factory=dict[str, Node])
+
+    def iter_facts(self) -> Iterator[NodeFacts]:
+        """Iterate over the facts of the members."""
+        return (node.facts for node in self.nodes.values())
 
     def all_nodes(self) -> dict[str, Node]:
         return self.nodes | self.silent_nodes

@@ -378,7 +378,7 @@ class ChatParams(ToolParams):
             `speculative` allows drafts, and `cached` also the prefix cache.
         only_offered_tools: Return a call to any other tool as text, because the client may run one that it excluded.
         history_tag: Set by `exo chat`. Its prefix is saved to disk only on a machine whose history has this tag.
-        checkpoint: Set by the node that accepted the request, for built-in engines only.
+        checkpoint: Set by the node that accepted the request, for an engine that can resume.
         client_id: Set by that node too. Slots, queue places and time are divided among clients.
         cache_salt: Set by that node too, and empty for the owner. Only requests with equal salts may share a cache.
         prompt_time: Set by that node too. The template's current time, in ISO 8601: that of the day's first turn.

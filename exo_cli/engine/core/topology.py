@@ -4,11 +4,13 @@ All attributes of a node are nested in one `NodeFacts`, so that they are removed
 """
 
 from collections.abc import Iterator
+from operator import not_
 from typing import Annotated, Literal
 
 from pydantic import Field
 
 from exo_cli.engine.core.devices import MAX_DEVICES, Device, DeviceSpeed, Host, Throughput
+from exo_cli.engine.core.engine_descriptor import DescribedEngine
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, is_none
 
@@ -95,6 +97,7 @@ class NodeFacts(FrozenModel):
         bytes_per_second: The memory bandwidth for reading weights, if known.
         link_megabits: The link speed of the listening interface in Mbit/s, if known.
         plugin_capabilities: What its engine plugins declare, as `engine:capability`.
+        plugin_descriptors: The descriptors of those plugins that have one. Absent before format 11.
         trusts_code: Whether the node runs a model's remote code. Null means false.
         votes: False for a non-voting node. Null means that it votes when needed.
         founds_strict: Whether a cluster created by this node requires a quorum.
@@ -139,6 +142,7 @@ class NodeFacts(FrozenModel):
     platform: str = Field(default="", max_length=64)
     engines: tuple[str, ...] = ()
     plugin_capabilities: tuple[str, ...] = ()
+    plugin_descriptors: tuple[DescribedEngine, ...] = Field(default=(), exclude_if=not_)
     log_dir: str | None = None
     trusts_code: bool | None = None
     votes: bool | None = None

@@ -1,5 +1,6 @@
 """The in-memory record of a response, kept by the node that accepted the request so that it can resume elsewhere."""
 
+from collections.abc import Iterable
 from io import StringIO
 
 from exo_cli.engine.core.chunks import (
@@ -13,11 +14,12 @@ from exo_cli.engine.core.chunks import (
     TokenChunk,
     Usage,
 )
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.errors import BadStateError
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.placement.engines import ENGINES, engine_name
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, GenerationParams, PartialResponse
 from exo_cli.engine.core.tools import ToolCall
+from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.system.random_ids import random_id, random_seed
 
 
@@ -63,7 +65,7 @@ class ResponseTracker:
 
     @property
     def can_resume(self) -> bool:
-        """Whether another attempt can continue the response. Plugins and image engines report no tokens."""
+        """Whether another attempt can continue the response. Only an engine that can resume reports tokens."""
         return not self.has_output or bool(self._tokens)
 
     @property
@@ -87,17 +89,18 @@ class ResponseTracker:
         continues_text = request.raw or (last.role == "assistant" and last.content and not last.calls)
         return not (continues_text or self.text.strip() or self.calls)
 
-    def start_attempt(self, engine: str) -> GenerationParams:
+    def start_attempt(self, engine: str, nodes: Iterable[NodeFacts] = ()) -> GenerationParams:
         """Start a new attempt on `engine`, and return the parameters to send to it.
 
-        A built-in engine can resume a chat, so the parameters get a checkpoint with the tokens generated so far.
-        Requests to plugin engines, requests that only count tokens, and other kinds of request are returned unchanged.
+        If the engine can resume a chat, the parameters get a checkpoint with the tokens generated so far. Requests that
+        only count tokens, and other kinds of request, are returned unchanged. `nodes` have the descriptor of a plugin.
         """
         self._is_resumed = bool(self._tokens)
         self._n_prompt_logprobs_this_attempt = 0
         for delivered in self._delivered.values():
             delivered.seek(0)  # The new attempt's output is compared with the delivered text from its start.
-        if not isinstance(self.request, ChatParams) or self.request.count_only or engine_name(engine) not in ENGINES:
+        can_resume = engine_profile(engine, nodes).can_resume
+        if not isinstance(self.request, ChatParams) or self.request.count_only or not can_resume:
             return self.request
         self._drop_delivered_logprobs()
         checkpoint = PartialResponse(

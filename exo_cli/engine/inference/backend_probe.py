@@ -27,7 +27,7 @@ def probe_capabilities() -> dict[str, object]:
     except EngineError as error:
         if "llamacpp" not in engines:
             raise
-        from exo_cli.engine.core.placement.engines import engine_profile
+        from exo_cli.engine.core.engines import engine_profile
 
         # MLX is unusable, so keep only the engines that need none of its backends.
         mlx_fault = str(error)

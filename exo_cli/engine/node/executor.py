@@ -12,10 +12,11 @@ from typing import Literal
 import trio
 
 from exo_cli.engine.core.consensus.effects import Input, RunnerChanged
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.failure_causes import GPU_WATCHDOG, MEMORY_CAUSES
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import ring_link
-from exo_cli.engine.core.placement.engines import engine_name, runs_on_cpu
+from exo_cli.engine.core.placement.engines import runs_on_cpu
 from exo_cli.engine.core.placement.ledger import find_overcommitments, spare_cache_bytes, without_instances
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.rdma import device_matrix
@@ -118,7 +119,7 @@ class _RunnerProcess:
 def _can_rejoin_ring(instance: Instance) -> bool:
     """Return whether a rank can join a new ring without reloading. Only MLX pipelines over TLS implement that."""
     is_tensor_parallel = bool(instance.shares)  # `shares` lists each rank's slice of a layer, or is empty.
-    return instance.engine == "mlx" and not is_tensor_parallel and instance.prefers_tls
+    return not instance.uses_rpc and not is_tensor_parallel and instance.prefers_tls
 
 
 class ActionExecutor:
@@ -209,7 +210,7 @@ class ActionExecutor:
         for process in self._processes.values():
             instance = process.local.instance
             is_loaded = process.memory is not None  # A runner first reports its memory after loading.
-            if not is_loaded or engine_name(instance.engine) not in ("mlx", "llamacpp"):
+            if not is_loaded or not engine_profile(instance.engine).has_prefix_cache:
                 continue
             if any(node_id not in self._state().nodes for node_id in instance.node_ids):
                 continue  # A lost node would seem to have no memory. Keep the cached prefixes while it may return.
@@ -496,7 +497,8 @@ class ActionExecutor:
                 await self._fail_load(process, component)
                 return
             paths[load_field] = str(path)
-        if instance.engine == "llamacpp" and instance.model_card.projector_bytes:  # A vision model's separate file.
+        reads_projector = engine_profile(instance.engine).memory == "offload"
+        if reads_projector and instance.model_card.projector_bytes:  # A vision model's separate file.
             projector = await trio.to_thread.run_sync(
                 find_projector, Path(paths["model_path"]), instance.model_card.model_id
             )

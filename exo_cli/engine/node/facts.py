@@ -12,6 +12,7 @@ from functools import partial
 import trio
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.instance import Shard
 from exo_cli.engine.core.runners import PRE_LOAD_STATUSES
 from exo_cli.engine.core.state import State
@@ -132,7 +133,7 @@ def _estimate_wired_bytes(state: State, shard: Shard) -> int:
     gpu_bytes = sum(part.memory_bytes for part in shard.devices)
     if instance is None or not (is_loaded and gpu_bytes and keeps_weights_wired()):
         return 0
-    if instance.engine == "llamacpp":
+    if engine_profile(instance.engine).memory == "offload":
         return gpu_bytes
     instance_bytes = sum(each.memory_bytes or 0 for each in instance.shards)
     return instance.model_card.weight_bytes * gpu_bytes // max(instance_bytes, gpu_bytes)

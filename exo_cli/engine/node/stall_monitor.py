@@ -6,8 +6,8 @@ from dataclasses import dataclass
 import trio
 
 from exo_cli.engine.core.consensus.replica import Replica
+from exo_cli.engine.core.engines import ENGINES, engine_name
 from exo_cli.engine.core.health import Condition, ConditionKind
-from exo_cli.engine.core.placement.engines import ENGINES, engine_name
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.planner import LocalRunner
 from exo_cli.engine.node.conditions import ConditionBoard

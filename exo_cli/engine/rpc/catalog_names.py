@@ -15,6 +15,7 @@ import trio
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.desired_state import desired_instances
+from exo_cli.engine.core.engines import engine_name
 from exo_cli.engine.core.errors import AuthError, ExoError, NotFoundError, UnavailableError, UsageError
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.placement import without_instances
@@ -92,7 +93,8 @@ def choose_entry_format(
     winner, *losers = plan_variants(state, request)
     model_id = winner.variant.format.card.model_id
     if not losers:  # Only one format was a candidate.
-        return FormatChoice(model_id, reason="llama.cpp runs only GGUF files" if model_id == entry.gguf else None)
+        reason = f"the {engine_name(winner.variant.command.engine)} engine runs only GGUF files"
+        return FormatChoice(model_id, reason=reason if model_id == entry.gguf else None)
     [loser] = losers
     if model_id == mlx_id:  # The GGUF file is the fallback only if it is already stored.
         return FormatChoice(model_id, fallback_id=entry.gguf if loser.variant.format.is_stored else None)

@@ -48,6 +48,7 @@ from exo_cli.engine.system.software.engine_plugins import (
 from exo_cli.engine.system.software.llama_server import file_stamp, locate_program
 from exo_cli.engine.system.software.llama_version import read_build
 from exo_cli.engine.system.software.model_libraries import find_implementation, list_model_types
+from exo_cli.engine.system.software.plugin_descriptors import describe_engines
 
 PROBE_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child", "--probe")
 PROBE_TIMEOUT_SECONDS = 20.0
@@ -129,6 +130,7 @@ def probe_node(
     if options.rdma:
         advertised_address = addresses[0] if addresses else ""
         rdma = detect_rdma(has_jaccl=JACCL_BACKEND in backends.names, address=advertised_address).facts
+    engines = describe_engines(backends.engines)
     is_voter = options.votes and not options.client
     return NodeFacts(
         name=name,
@@ -144,8 +146,9 @@ def probe_node(
         cores=usable_cpu_count(),
         threads=options.threads or default_thread_count(),
         platform=f"{sys.platform}-{platform.machine()}"[:64],  # The field allows 64 characters.
-        engines=backends.engines,
-        plugin_capabilities=discover_plugin_capabilities(backends.engines),
+        engines=engines.names,
+        plugin_capabilities=discover_plugin_capabilities(engines.names),
+        plugin_descriptors=engines.plugin_descriptors,
         log_dir=log_dir,
         rdma=rdma,
         max_memory_bytes=options.max_memory_bytes,

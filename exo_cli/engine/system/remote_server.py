@@ -13,10 +13,10 @@ from typing import Any, Literal, Self
 from pydantic import Field
 
 from exo_cli.engine.core.adoption import MAX_SLOTS, ServerKind, ServerProfile
+from exo_cli.engine.core.engines import ADOPTED
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.ids import derive_id
-from exo_cli.engine.core.placement.engines import ADOPTED
 from exo_cli.engine.system.filesystem.files import atomic_write
 from exo_cli.engine.system.home.paths import Paths, ensure_private_dir, path_error
 from exo_cli.engine.system.json_http import parse_object, send_request

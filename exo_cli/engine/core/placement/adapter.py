@@ -1,20 +1,24 @@
 """Compatibility of a LoRA adapter with a model and engine, and the memory that it adds."""
 
 import math
+from collections.abc import Iterable
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.models.adapter_config import RANK_MULTIPLE
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS, MIN_CHUNK_TOKENS
+from exo_cli.engine.core.topology import NodeFacts
 
 
-def validate_adapter(model: ModelCard, adapter: ModelCard, engine: str) -> str | None:
+def validate_adapter(model: ModelCard, adapter: ModelCard, engine: str, nodes: Iterable[NodeFacts] = ()) -> str | None:
     """Return why an engine cannot apply `adapter` to `model`, or None. Runners compare the tensors themselves."""
     if model.source == "gguf":
         return f"{model.model_id} is a GGUF model, and adapters need safetensors weights"
-    if engine != "mlx":
+    profile = engine_profile(engine, nodes)
+    if "adapter" not in profile.options:
         return f"the {engine!a} engine cannot apply adapters"
-    if model.family not in ARCHITECTURES:
+    if profile.architectures == "decoder" and model.family not in ARCHITECTURES:
         return f"{model.model_id} has architecture {model.family!a}, which is not supported with adapters"
     if adapter.model_id == model.model_id:
         return f"the adapter and its model are both named {model.model_id}; rename the adapter's directory"

@@ -3,9 +3,10 @@
 from collections.abc import Iterable, Sequence
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.engines import ENGINES, engine_name, engine_profile, weight_format
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS, TEXT_ONLY, Capability
-from exo_cli.engine.core.placement.engines import ENGINES, engine_name, reads_model_files
+from exo_cli.engine.core.placement.engines import reads_model_files
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 
@@ -15,15 +16,17 @@ def has_multimodal(node: NodeFacts) -> bool:
     return any(name in ENGINES and ENGINES[name].extra == "multimodal" for name in node.engines)
 
 
+def list_text_engines() -> list[str]:
+    """Return the built-in engines among which `--engine auto` chooses for a model that generates text."""
+    return [name for name, profile in ENGINES.items() if profile.formats and "completion" in profile.capabilities]
+
+
 def dedicated_engine(card: ModelCard) -> str | None:
     """Return the built-in engine for a model's task. Return None if the task is text generation or has no engine."""
     if card.supports("completion"):
         return None
-    if card.source == "gguf":
-        return "llamacpp"
     for name, profile in ENGINES.items():
-        is_test_engine = not reads_model_files(name)  # The `scripted` test engine loads no model.
-        if any(map(card.supports, profile.capabilities)) and not is_test_engine:
+        if weight_format(card) in profile.formats and any(map(card.supports, profile.capabilities)):
             return name
     return None
 
@@ -44,7 +47,7 @@ def served_capabilities(card: ModelCard, engine: str, nodes: Iterable[NodeFacts]
 def _can_read_images(card: ModelCard, engine: str, nodes: Iterable[NodeFacts]) -> bool:
     """Image input needs llama.cpp for a GGUF model, and a node with the `multimodal` package extra for any other."""
     if card.source == "gguf":
-        return engine == "llamacpp"
+        return not engine_profile(engine).converts_gguf
     return any(map(has_multimodal, nodes))
 
 

@@ -7,9 +7,10 @@ from itertools import zip_longest
 from typing import Any
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.lib.units import format_duration
 from exo_cli.engine.core.model_spec import ModelSpec
-from exo_cli.engine.core.placement.engines import AUTO, engine_profile
+from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.placement_options import PlacementOptions, option_values, options_of
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 

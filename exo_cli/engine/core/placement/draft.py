@@ -1,12 +1,16 @@
 """Compatibility of a draft source with the model and engine that it drafts for."""
 
+from collections.abc import Iterable
+
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.instance import Draft, Precision
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.vision import LIBRARY_BYTES
 from exo_cli.engine.core.placement.gguf_drafts import find_draft_head
 from exo_cli.engine.core.placement.memory import bits_per_weight
 from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS, RuntimeMemory
+from exo_cli.engine.core.topology import NodeFacts
 
 _MAX_VOCABULARY_PADDING = 128
 """Models with one tokenizer may pad their embeddings differently, as the sizes of Qwen2.5 do."""
@@ -18,15 +22,15 @@ MTP_CONTEXT_TOKENS = 4096
 """The most positions that an MTP head attends to. It then starts again."""
 
 
-def validate_draft(target: ModelCard, draft: Draft | None, engine: str) -> str | None:
+def validate_draft(target: ModelCard, draft: Draft | None, engine: str, nodes: Iterable[NodeFacts] = ()) -> str | None:
     """Return why an engine cannot speculate with `draft`, or None. The tokenizers are compared later, at load time.
 
     `draft` is a draft model's card, "mtp" (the target's multi-token prediction head), "lookup" (prompt lookup),
-    "none" (speculation is off), or None (unspecified).
+    "none" (speculation is off), or None (unspecified). `nodes` have the descriptor of a plugin.
     """
     if draft is None or draft == "none":
         return None
-    if engine not in {"mlx", "llamacpp"}:
+    if "draft" not in engine_profile(engine, nodes).options:
         return f"the {engine!a} engine does not support speculative decoding"
     if not target.supports("completion"):
         return f"{target.model_id} does not generate text"
@@ -52,10 +56,13 @@ def estimate_mtp_bytes(card: ModelCard, *, on_cpu: bool, precision: Precision | 
 
 def _validate_mtp(target: ModelCard, engine: str) -> str | None:
     """Return why an engine cannot draft with the model's own multi-token prediction head, or None."""
-    if engine == "llamacpp":
+    profile = engine_profile(engine)
+    if profile.memory == "offload":
         if find_draft_head(target, "mtp"):
             return None
         return f"found no MTP head in {target.model_id}; name a GGUF file that keeps it, or pass the head's own file"
+    if profile.architectures != "decoder":
+        return f"the {engine!a} engine does not support mtp"
     if target.source == "gguf" or target.own_code:
         return "on the mlx engine, mtp needs a safetensors model without remote code"
     if target.family not in MTP_FAMILIES:
@@ -74,6 +81,7 @@ def _validate_draft_model(target: ModelCard, draft: ModelCard, engine: str) -> s
         return f"{draft.model_id} is a draft head for a model of other dimensions than {target.model_id}"
     if draft.own_code:
         return f"{draft.model_id} requires remote code, which a draft model may not run"
-    if engine == "mlx" and draft.source != "gguf" and draft.family not in ARCHITECTURES:
+    needs_known_architecture = engine_profile(engine).architectures == "decoder"
+    if needs_known_architecture and draft.source != "gguf" and draft.family not in ARCHITECTURES:
         return f"{draft.model_id} has architecture {draft.family!a}, which is not supported for draft models"
     return None

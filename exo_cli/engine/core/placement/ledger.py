@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import Device, DeviceReservation
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.failure_causes import PASSING_CAUSES
 from exo_cli.engine.core.instance import Instance, Shard
@@ -432,7 +433,11 @@ def spare_cache_bytes(state: State, instance: Instance) -> tuple[int, ...]:
     half absorbs changes that are not yet in the state. Placement still counts the borrowed memory as free.
     """
     ledger = Ledger(state, instance.model_card.model_id)
-    n_runners = Counter(shard.node_id for each, shard in _reserved_shards(state) if not each.is_adopted)
+    n_runners = Counter(
+        shard.node_id
+        for each, shard in _reserved_shards(state)
+        if engine_profile(each.engine, state.iter_facts()).memory != "none"
+    )
 
     def divide_spare_bytes(node_id: str) -> int:
         n_sharing = sum(n_runners[other] for other in ledger.neighbors(node_id))

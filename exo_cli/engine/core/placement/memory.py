@@ -7,19 +7,20 @@ A card is a model's metadata. Its layout lists the distinct layer types (`specs`
 
 import math
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from operator import sub
 from typing import NamedTuple
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.engines import EngineProfile, engine_profile
 from exo_cli.engine.core.instance import Instance, Precision, Shard
 from exo_cli.engine.core.models.diffusion import diffusion_workspace_bytes
 from exo_cli.engine.core.models.layout import LayerSpec
 from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice
 from exo_cli.engine.core.models.vision import LIBRARY_BYTES, VISION_FAMILIES
-from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, EngineProfile, engine_profile
+from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS
 from exo_cli.engine.core.placement.runtime_memory import (
     FLOAT16_BYTES,
     FLOAT32_BYTES,
@@ -28,6 +29,7 @@ from exo_cli.engine.core.placement.runtime_memory import (
     count_cpu_workspace_tokens,
 )
 from exo_cli.engine.core.placement_options import EngineOptions
+from exo_cli.engine.core.topology import NodeFacts
 
 RUNNER_MARGIN_BYTES = 64 << 20
 """Added to an MLX runner's expected peak. Its process overhead varies by 40 MiB between models and placements."""
@@ -61,7 +63,7 @@ class MemoryCost:
         spare_bytes = capacity_bytes - self.runner_bytes - (self.embedding_bytes if is_first else 0)
         prefix_sums = self.cumulative_bytes
         if not prefix_sums:  # All layers cost the same.
-            return max(0, spare_bytes // self.layer_bytes) if self.layer_bytes else 1  # An adopted model is free.
+            return max(0, spare_bytes // self.layer_bytes) if self.layer_bytes else 1  # The model takes no memory.
 
         def worst_range_bytes(n_layers: int) -> int:
             if is_first:
@@ -86,13 +88,18 @@ def estimate_memory(
     fast_kernels: bool = False,
     gguf_kernels: bool = False,
     fused_prefill: FusedPrefill = FusedPrefill.ALWAYS,
+    nodes: Iterable[NodeFacts] = (),
 ) -> MemoryCost:
     """Estimate a model's memory cost on a rank that holds `tensor_slice` of its layers.
 
     `fast_kernels` means that the rank has exo's JIT kernels for CPUs. `gguf_kernels` means that those kernels also read
     GGUF's quantized blocks, so that a GGUF file needs no conversion unless tensor parallelism slices its weights.
+    `nodes` have the descriptor of a plugin.
     """
-    if engine == "mlx" and card.layout is not None:
+    profile = engine_profile(engine, nodes)
+    if profile.memory == "none":
+        return MemoryCost(runner_bytes=0, embedding_bytes=0, layer_bytes=0)
+    if profile.architectures == "decoder" and card.layout is not None:
         runtime = RuntimeMemory(
             card,
             context_tokens,
@@ -104,18 +111,18 @@ def estimate_memory(
         )
         keeps_gguf_blocks = gguf_kernels and on_cpu and tensor_slice == WHOLE
         return _estimate_from_layout(
-            card, runtime, on_cpu=on_cpu, precision=precision, keeps_gguf_blocks=keeps_gguf_blocks
+            card, profile, runtime, on_cpu=on_cpu, precision=precision, keeps_gguf_blocks=keeps_gguf_blocks
         )
-    if engine == "mlx-embedding":
-        return _estimate_embedding(card, context_tokens, on_cpu=on_cpu)
-    if engine == "mlx-diffusion" and card.supports("image"):
-        return _estimate_diffusion(card, context_tokens, on_cpu=on_cpu)
-    return _estimate_identical_layers(card, engine, context_tokens, tensor_slice, on_cpu=on_cpu, precision=precision)
+    if profile.architectures == "embedding":
+        return _estimate_embedding(card, profile, context_tokens, on_cpu=on_cpu)
+    if profile.architectures == "diffusion" and card.supports("image"):
+        return _estimate_diffusion(card, profile, context_tokens, on_cpu=on_cpu)
+    return _estimate_identical_layers(card, profile, context_tokens, tensor_slice, on_cpu=on_cpu, precision=precision)
 
 
 def _estimate_identical_layers(
     card: ModelCard,
-    engine: str,
+    profile: EngineProfile,
     context_tokens: int,
     tensor_slice: TensorSlice,
     *,
@@ -123,7 +130,6 @@ def _estimate_identical_layers(
     precision: Precision | None,
 ) -> MemoryCost:
     """Estimate the cost for a plugin engine or a card without a layout, assuming identical full-attention layers."""
-    profile = engine_profile(engine)
     loaded_layers_bytes = stored_layers_bytes = card.storage_bytes - card.embedding_bytes
     dequantize_bytes = 0
     if precision == "float32":
@@ -143,7 +149,7 @@ def _estimate_identical_layers(
     layer_weight_bytes = -(-loaded_layers_bytes // card.n_layers)  # Rounded up.
     return MemoryCost(
         runner_bytes=_process_bytes(profile, on_cpu=on_cpu) + workspace_bytes,
-        embedding_bytes=_embedding_weight_bytes(card, engine, precision) + _vocabulary_bytes(card, profile),
+        embedding_bytes=_embedding_weight_bytes(card, profile, precision) + _vocabulary_bytes(card, profile),
         # Without a layout, the size of the attention weights is unknown, so all weights count as MLP weights.
         layer_bytes=math.ceil(layer_weight_bytes * tensor_slice.mlp + layer_cache_bytes * tensor_slice.attention),
     )
@@ -163,10 +169,10 @@ def _gpu_workspace_bytes(card: ModelCard, profile: EngineProfile, context_tokens
     return FLOAT32_BYTES * profile.gpu_batch_tokens * values_per_token
 
 
-def _embedding_weight_bytes(card: ModelCard, engine: str, precision: Precision | None) -> int:
+def _embedding_weight_bytes(card: ModelCard, profile: EngineProfile, precision: Precision | None) -> int:
     """Return the loaded size of the embedding and the output head."""
     size_bytes = FLOAT32_BYTES * _embedding_elements(card) if precision == "float32" else card.embedding_bytes
-    if engine == "llamacpp" and _has_tied_embedding(card):
+    if profile.memory == "offload" and _has_tied_embedding(card):
         # A tied embedding may be held twice: as stored for lookups, and repacked or on the GPU as the output head.
         return 2 * size_bytes
     return size_bytes
@@ -210,9 +216,8 @@ def _process_bytes(profile: EngineProfile, *, on_cpu: bool) -> int:
     return profile.runner_bytes + (profile.cpu_overhead_bytes if on_cpu else 0)
 
 
-def _estimate_embedding(card: ModelCard, context_tokens: int, *, on_cpu: bool) -> MemoryCost:
+def _estimate_embedding(card: ModelCard, profile: EngineProfile, context_tokens: int, *, on_cpu: bool) -> MemoryCost:
     """Estimate an embedding model's cost: its weights, and one layer's float32 activations. It has no KV cache."""
-    profile = engine_profile("mlx-embedding")
     batch_tokens = max(context_tokens, EMBEDDING_CPU_BATCH_TOKENS if on_cpu else profile.gpu_batch_tokens)
     # With temporary copies, allow each token 12 hidden states, 6 MLP activations and 4 rows of the attention mask.
     values_per_token = 12 * card.hidden_size + 6 * _mlp_width(card) + 4 * context_tokens
@@ -220,8 +225,7 @@ def _estimate_embedding(card: ModelCard, context_tokens: int, *, on_cpu: bool) -
     return MemoryCost(runner_bytes, card.embedding_bytes + _vocabulary_bytes(card, profile), card.layer_bytes)
 
 
-def _estimate_diffusion(card: ModelCard, image_tokens: int, *, on_cpu: bool) -> MemoryCost:
-    profile = engine_profile("mlx-diffusion")
+def _estimate_diffusion(card: ModelCard, profile: EngineProfile, image_tokens: int, *, on_cpu: bool) -> MemoryCost:
     workspace = diffusion_workspace_bytes(card, image_tokens, on_cpu=on_cpu)
     runner_bytes = _process_bytes(profile, on_cpu=on_cpu) + workspace
     return MemoryCost(runner_bytes, profile.vocab_token_bytes * card.vocab_size, card.layer_bytes)
@@ -237,10 +241,15 @@ class _Weights(NamedTuple):
 
 
 def _estimate_from_layout(
-    card: ModelCard, runtime: RuntimeMemory, *, on_cpu: bool, precision: Precision | None, keeps_gguf_blocks: bool
+    card: ModelCard,
+    profile: EngineProfile,
+    runtime: RuntimeMemory,
+    *,
+    on_cpu: bool,
+    precision: Precision | None,
+    keeps_gguf_blocks: bool,
 ) -> MemoryCost:
     """Estimate the cost on MLX of a model whose card describes each layer."""
-    profile = engine_profile("mlx")
     vision = VISION_FAMILIES.get(card.family) if card.supports("vision") else None
     weights = _size_weights(card, runtime, keeps_gguf_blocks=keeps_gguf_blocks)
 

@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.errors import InfeasibleError, UsageError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.models.capabilities import (
@@ -13,7 +14,7 @@ from exo_cli.engine.core.models.capabilities import (
     Capability,
 )
 from exo_cli.engine.core.models.diffusion import FAMILY_BY_PIPELINE
-from exo_cli.engine.core.placement.capability_match import format_capabilities, served_capabilities
+from exo_cli.engine.core.placement.capability_match import format_capabilities, list_text_engines, served_capabilities
 from exo_cli.engine.core.placement.command_line import format_place_command
 from exo_cli.engine.core.placement.engines import install_hint
 from exo_cli.engine.core.protocol.commands import PlaceInstance
@@ -51,11 +52,12 @@ def check_capabilities(state: State, command: PlaceInstance, required: str | Non
 
 def _check_architecture(card: ModelCard, engine: str, served: Sequence[Capability]) -> None:
     """Raise InfeasibleError if the diffusion or embedding engine does not implement the model's architecture."""
-    if engine == "mlx-diffusion" and card.family not in FAMILY_BY_PIPELINE.values():
+    architectures = engine_profile(engine).architectures
+    if architectures == "diffusion" and card.family not in FAMILY_BY_PIPELINE.values():
         reason = f"{card.model_id} has diffusion pipeline {card.family!a}; only FLUX.2 klein and Z-Image are supported"
         raise InfeasibleError(reason, f"exo place {EXAMPLE_MODELS['image']}", code="unsupported_model")
     embedding_families = ENCODER_MODULES if card.supports("rerank") else EMBEDDING_MODULES
-    if engine == "mlx-embedding" and card.family not in embedding_families:
+    if architectures == "embedding" and card.family not in embedding_families:
         reason = (
             f"{card.model_id} has architecture {card.family!a}, which is not supported for "
             f"{format_capabilities(served)} (supported: {', '.join(sorted(embedding_families))})"
@@ -68,11 +70,11 @@ def missing_capability_error(
 ) -> UsageError:
     """Build the error for a request that a model cannot serve on `engine`."""
     label = CAPABILITY_LABELS[required]
-    if required == "vision" and card.source == "gguf" and engine in {"mlx", "llamacpp"}:
+    if required == "vision" and card.source == "gguf" and engine in list_text_engines():
         return _build_gguf_vision_error(card)
     subject = card.model_id
     if card.supports(required):  # The model is not the obstacle, so the engine is.
-        if engine == "mlx":  # This engine reads images only if exo was installed with the `multimodal` pip extra.
+        if engine_profile(engine).architectures == "decoder":  # Its image encoders come with the `multimodal` extra.
             reason = f"{label} requires the multimodal extra on the node that runs {card.model_id}"
             return UsageError(reason, install_hint("multimodal"), code="missing_extra")
         subject = f"the {engine} engine"

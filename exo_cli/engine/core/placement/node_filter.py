@@ -3,12 +3,13 @@
 from collections.abc import Collection, Sequence
 
 from exo_cli.engine.core.diagnostics import RESTART_HOST
+from exo_cli.engine.core.engines import ENGINES, engine_name, engine_profile
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.hints import Hint, fill_hint
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
 from exo_cli.engine.core.placement.connectivity import NodeSet, format_broken_link_suffix
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
-from exo_cli.engine.core.placement.engines import ENGINES, engine_name, engine_profile, install_hint, runs_on
+from exo_cli.engine.core.placement.engines import install_hint, runs_on
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
 
@@ -71,6 +72,9 @@ def _find_without_engine(state: State, command: PlaceInstance, node_ids: NodeSet
     who_lacks = "no node has" if len(lacking) == len(node_ids) else f"node {lacking[0]} does not have"
     name = engine_name(command.engine)  # `command.engine` has the form "name" or "name:argument".
     if name not in ENGINES:
+        if with_plugin := [state.nodes[each].facts for each in lacking if name in state.nodes[each].facts.engines]:
+            kinds = " or ".join(engine_profile(name, with_plugin).devices)
+            return lacking, reject_infeasible(f"{who_lacks} the {name} engine and a {kinds} GPU", "exo node list")
         return lacking, reject_infeasible(f"unknown engine {name!a}: {who_lacks} it", "exo place --help")
     if pip_extra := engine_profile(name).extra:
         return lacking, reject_infeasible(f"{who_lacks} the {name} engine", install_hint(pip_extra))

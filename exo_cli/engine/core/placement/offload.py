@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import Device, DeviceReservation, OffloadPlan
+from exo_cli.engine.core.engines import LLAMACPP, engine_profile
 from exo_cli.engine.core.models.families import find_family
 from exo_cli.engine.core.models.layout import GgufLayout
-from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.placement.gguf_drafts import (
     LOOKUP_DRAFT_TOKENS,
     count_draft_tokens,
@@ -96,7 +96,7 @@ class Settings(NamedTuple):
     n_slots: int
     has_prompt_cache: bool = True
     n_checkpoints: int = _N_CHECKPOINTS
-    gpu_batch_tokens: int = engine_profile("llamacpp").gpu_batch_tokens
+    gpu_batch_tokens: int = engine_profile(LLAMACPP).gpu_batch_tokens
     cpu_batch_tokens: int = CPU_BATCH_TOKENS
     defaults_to_mtp: bool = False
     allows_lookup: bool = True
@@ -466,7 +466,7 @@ class _Planner:
         """Return the RAM that a rank needs besides its GPUs' memory: the process, the CPU's weights, and buffers."""
         on_gpu = bool(assignment.devices)
         n_cpu_layers = assignment.first_layer  # The GPUs hold the remaining layers.
-        ram_bytes = engine_profile("llamacpp").runner_bytes + HOST_MARGIN_BYTES + (GPU_LIBRARY_BYTES if on_gpu else 0)
+        ram_bytes = engine_profile(LLAMACPP).runner_bytes + HOST_MARGIN_BYTES + (GPU_LIBRARY_BYTES if on_gpu else 0)
         ram_bytes += self._dense_and_cache_bytes_before[n_cpu_layers]
         ram_bytes += self._expert_bytes_before[assignment.first_expert_layer]
         if self._is_split:  # Rank 0 sends the weights to the other ranks, which takes temporary copies of a tensor.
@@ -481,7 +481,7 @@ class _Planner:
     def _count_server_ram(self, plan: OffloadPlan, checkpoint_bytes: int, *, uses_gpu: bool) -> int:
         """Return the RAM that only rank 0 needs: the server's buffers, and the weights outside the model's layers."""
         memory = self._size_model(self._card, on_gpu=uses_gpu)
-        tokenizer_bytes = engine_profile("llamacpp").vocab_token_bytes * self._card.vocab_size
+        tokenizer_bytes = engine_profile(LLAMACPP).vocab_token_bytes * self._card.vocab_size
         logit_bytes = 4 * plan.n_slots * self._card.vocab_size  # float32
         saved_state_bytes = plan.prompt_cache_bytes + plan.n_slots * plan.n_checkpoints * checkpoint_bytes
         speculation_bytes = self._count_speculation_ram(plan, on_gpu=uses_gpu)

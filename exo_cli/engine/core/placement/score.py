@@ -10,6 +10,7 @@ A split is a plan on several nodes. `is_auto` means `--strategy auto`, with whic
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+from exo_cli.engine.core.engines import MLX, engine_profile
 from exo_cli.engine.core.placement.capability_match import has_multimodal
 from exo_cli.engine.core.placement.common_scale import MIN_SPEED_RATIO
 from exo_cli.engine.core.placement.disk import downloaded_fraction
@@ -253,7 +254,7 @@ def _download_sort_key(candidate: Candidate) -> tuple[bool, float]:
 def _has_unwanted_conversion(candidate: Candidate) -> bool:
     """Return whether a plan makes MLX convert a GGUF file when it would be better to run the file on llama.cpp."""
     plan = candidate.plan
-    is_gguf_on_mlx = plan.problem.command.engine == "mlx" and plan.problem.card.source == "gguf"
+    is_gguf_on_mlx = engine_profile(plan.problem.command.engine).converts_gguf and plan.problem.card.source == "gguf"
     if not is_gguf_on_mlx:
         return False
     if candidate.is_lossy:  # MLX would requantize some weights, or ignore the image encoder.
@@ -270,7 +271,7 @@ def _is_unproven_on_cpus(candidate: Candidate) -> bool:
 def reads_gguf_natively(plan: Plan) -> bool:
     """Return whether MLX's CPU kernels would take a GGUF file's blocks as they are, on every rank of a plan."""
     nodes = [plan.problem.state.nodes[node_id].facts for node_id in plan.node_ids]
-    return not plan.shares and all(facts.gguf_kernels and runs_on_cpu("mlx", facts) for facts in nodes)
+    return not plan.shares and all(facts.gguf_kernels and runs_on_cpu(MLX, facts) for facts in nodes)
 
 
 def _select_nearly_fastest(candidates: Sequence[Candidate]) -> list[Candidate]:
@@ -323,7 +324,9 @@ CRITERIA = (
     Criterion("may be slower on these layers", _on_same_nodes(_least(_is_unproven_on_cpus))),
     Criterion("is slower", _select_nearly_fastest),
     Criterion("uses more nodes for little gain", _least(lambda each: len(each.plan.shards))),
-    Criterion("is no better than mlx", _least(lambda each: each.plan.problem.command.engine != "mlx")),
+    Criterion(
+        "is no better than mlx", _least(lambda each: not engine_profile(each.plan.problem.command.engine).is_default)
+    ),
     Criterion("is no better on these nodes", _least(_list_positions)),
     Criterion("is slightly slower", _select_fastest_layouts),
 )

@@ -27,6 +27,7 @@ from typing import Literal, NamedTuple, Protocol, Self
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import CPU_ID, Device, DeviceReservation, OffloadPlan
+from exo_cli.engine.core.engines import LLAMACPP, MLX, engine_name, engine_profile
 from exo_cli.engine.core.links import best_links
 from exo_cli.engine.core.observed_speeds import ModelClass, ObservedSpeed, Processor, SpeedBasis
 from exo_cli.engine.core.placement.common_scale import (
@@ -38,7 +39,7 @@ from exo_cli.engine.core.placement.common_scale import (
     extend_rates,
 )
 from exo_cli.engine.core.placement.connectivity import ring_hops
-from exo_cli.engine.core.placement.engines import engine_name, engine_profile, has_gpu, is_offloaded, runs_on
+from exo_cli.engine.core.placement.engines import default_device, has_gpu, is_offloaded, runs_on
 from exo_cli.engine.core.placement.gguf_drafts import defaults_to_lookup
 from exo_cli.engine.core.placement.ledger import Ledger
 from exo_cli.engine.core.placement.memory import bits_per_weight
@@ -190,14 +191,14 @@ def list_missing_benchmarks(facts: NodeFacts) -> list[Benchmark]:
     """
     missing = list[Benchmark]()
     measured_ids = {speed.device_id for speed in facts.llamacpp_speeds}
-    if "llamacpp" in facts.engines:
+    if runs_on(LLAMACPP, facts):
         gpus = (gpu for gpu in facts.devices if gpu.llamacpp_name and gpu.device_id not in measured_ids)
-        missing += (Benchmark("llamacpp", gpu) for gpu in gpus)
+        missing += (Benchmark(LLAMACPP, gpu) for gpu in gpus)
         if CPU_ID not in measured_ids:
-            missing.append(Benchmark("llamacpp", None))
-    if facts.speed is None and runs_on("mlx", facts):
+            missing.append(Benchmark(LLAMACPP, None))
+    if facts.speed is None and runs_on(MLX, facts):
         position = 0 if "mlx_metal" in facts.backends else len(missing)
-        missing.insert(position, Benchmark("mlx", next((gpu for gpu in facts.devices if gpu.runs_mlx), None)))
+        missing.insert(position, Benchmark(MLX, next((gpu for gpu in facts.devices if gpu.runs_mlx), None)))
     return missing
 
 
@@ -510,17 +511,17 @@ class SpeedModel:
 
     def best_rate(self, node_id: str) -> Rate:
         """Return the rate of the fastest processor that the command's engine can use on a node."""
-        devices = self._state.nodes[node_id].facts.devices
+        facts = self._state.nodes[node_id].facts
         if self._uses_llamacpp:
             rates = [self.cpu_rate(node_id)]
-            rates += [self.gpu_rate(node_id, device) for device in devices if device.llamacpp_name]
+            rates += [self.gpu_rate(node_id, device) for device in facts.devices if device.llamacpp_name]
             return max(rates)
         if not self._runs_on_gpu(node_id):
             return self.cpu_rate(node_id)
-        mlx_gpu = next((device for device in devices if device.runs_mlx), None)
-        if mlx_gpu is None:  # An older log lists no devices, even for a node with a GPU.
+        gpu = default_device(self._command.engine, facts)
+        if gpu is None:  # An older log lists no devices, even for a node with a GPU.
             return self._find_mlx_rate(node_id, on_gpu=True)
-        return self.gpu_rate(node_id, mlx_gpu)
+        return self.gpu_rate(node_id, gpu)
 
     def list_unwanted_gpus(self, node_id: str) -> list[Device]:
         """Return the GPUs that llama.cpp must leave idle: all if the CPU was requested, else slow integrated ones."""
@@ -562,7 +563,11 @@ class SpeedModel:
 
     def _runs_on_gpu(self, node_id: str) -> bool:
         """Return whether a shard that has no offload plan computes on the node's GPU."""
-        return bool(engine_profile(self._command.engine).backends) and has_gpu(self._state.nodes[node_id].facts)
+        engine, facts = self._command.engine, self._state.nodes[node_id].facts
+        profile = engine_profile(engine)
+        if profile.backends:
+            return has_gpu(facts)
+        return profile.memory != "offload" and default_device(engine, facts) is not None
 
     def _get_bandwidth_rate(self, node_id: str, *, on_gpu: bool) -> Rate:
         """Return the estimate that the node's bandwidth test gives for the processor that MLX uses."""
@@ -803,7 +808,7 @@ class SpeedModel:
 
     def tokens_per_second(self, ranks: Sequence[Rank]) -> float | None:
         """Return the rate to show to users, or None for an engine, transport or plan that the model does not cover."""
-        is_modeled = self._command.engine in {"mlx", "llamacpp"} and self._command.transport != "rdma"
+        is_modeled = engine_profile(self._command.engine).has_speed_model and self._command.transport != "rdma"
         reads_disk = any(rank.offload and rank.offload.mapped_bytes for rank in ranks)
         if not is_modeled or reads_disk or not all(rank.node_id in self._state.nodes for rank in ranks):
             return None
@@ -938,7 +943,7 @@ class SpeedModel:
         The rest is new text, which only a draft model or an MTP head can speed up.
         """
         draft = self._command.draft or self._find_default_draft(ranks)
-        if draft == "none" or self._command.engine not in {"mlx", "llamacpp"}:
+        if draft == "none" or not engine_profile(self._command.engine).has_speed_model:
             return 1
         if self._model_class.drafts_new_text and self.find_source(ranks) == "observed":
             return 1  # The observation includes the gain.

@@ -10,6 +10,7 @@ from pydantic import Field
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.declaration import Declaration, Source
+from exo_cli.engine.core.engines import MLX
 from exo_cli.engine.core.events import By, DownloadProgress, NodeCordoned, NodeUncordoned, PlacementRestored
 from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.ids import Identifier, ModelName
@@ -46,7 +47,7 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
     model_card: ModelCard
     planned_at: int | None = Field(default=None, ge=-1)
     strategy: RequestedStrategy | None = None
-    engine: str = Field(default="mlx", max_length=4096)
+    engine: str = Field(default=MLX, max_length=4096)
     nodes: tuple[Identifier, ...] = ()
     layers: tuple[Annotated[int, Field(ge=1, le=10_000)], ...] | None = None
     keep_alive_seconds: int | None = Field(default=None, ge=1)

@@ -1,6 +1,7 @@
 """Stable JSON views of a node's GPUs and of the reservations on them."""
 
 from exo_cli.engine.core.devices import Device
+from exo_cli.engine.core.engines import LLAMACPP, MLX
 from exo_cli.engine.core.instance import Shard
 from exo_cli.engine.core.protocol import rpc
 
@@ -9,9 +10,9 @@ def device_item(device: Device) -> rpc.Device:
     """Return the JSON view of a GPU. `placement.device_budgets` adds its reserved and usable bytes later."""
     engines = list[str]()
     if device.runs_mlx:
-        engines.append("mlx")
+        engines.append(MLX)
     if device.llamacpp_name:
-        engines.append("llamacpp")
+        engines.append(LLAMACPP)
     return {
         "device_id": device.device_id,
         "name": device.name,

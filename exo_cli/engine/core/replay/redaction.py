@@ -13,10 +13,11 @@ from itertools import count
 from typing import Any, Final, cast, get_args
 
 from exo_cli.engine.core.chunks import FinishReason
+from exo_cli.engine.core.engines import ADOPTED_CARD, ENGINES, MLX
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.health import MAX_DETAIL_CHARS
 from exo_cli.engine.core.ids import instance_id_from_runner_id
-from exo_cli.engine.core.placement.engines import ADOPTED, ENGINES, LLAMACPP_CPU, LLAMACPP_GPU
+from exo_cli.engine.core.placement.engines import LLAMACPP_CPU, LLAMACPP_GPU
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.scrubbing import Span, extract_error_phrases, keep_known_words, mask_error
 from exo_cli.engine.core.state import State, load
@@ -47,7 +48,6 @@ _MAP_KEY_FIELDS: Final = {
 }  # fmt: skip
 # Constants that exo itself writes to free-form string fields.
 _KNOWN_LITERALS: Final = (
-    "scripted",
     "hub",
     "folder",
     "gguf",
@@ -70,7 +70,7 @@ _MESSAGE_FIELDS: Final = frozenset(
 )
 # A host, user or model with such a name identifies nobody, and replacing the word would garble errors.
 _COMMON_NAMES: Final = frozenset({
-    "root", "user", "model", "server", "node", "gpu", "exo", "llama", "mlx", "host",
+    "root", "user", "model", "server", "node", "gpu", "exo", "llama", MLX, "host",
     "cuda", "rocm", "vulkan", "metal", "nvidia", "runner", "off", "auto", "wheel", "::",
 })  # fmt: skip
 _ADDRESS_FIELDS: Final = frozenset({"address", "addresses", "listen", "advertise", "peer", "serve"})
@@ -264,7 +264,7 @@ class Redactor:
                 max_chars = None if key in {"error_message", "last_error"} else max(len(text), MAX_DETAIL_CHARS)
                 self._messages[text] = self.redact_messages(text)[:max_chars]
             return self._messages[text]
-        if key == "model_id" and (text == ADOPTED or text.rpartition("/")[0] in self._public_owners):
+        if key == "model_id" and (text == ADOPTED_CARD.model_id or text.rpartition("/")[0] in self._public_owners):
             return text
         if key == "runner_id":
             return self._redact_runner_id(text)

@@ -9,6 +9,7 @@ from exo_cli.engine.core.desired_state import (
     is_obsolete,
     placement_instances,
 )
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.model_spec import ModelSpec
@@ -51,7 +52,7 @@ def _count_unloaded(state: State, declaration: Declaration) -> list[int]:
 
 def _describe_spec(state: State, spec: ModelSpec) -> ModelSpec:
     """Return a spec with the current names of its nodes. It states the engine unless that can only be mlx."""
-    has_choice = spec.engine != "mlx" or spec.model_card.source == "gguf"
+    has_choice = not engine_profile(spec.engine).is_default or spec.model_card.source == "gguf"
     stated = (*spec.stated, "engine") if has_choice else spec.stated
     return copy_with(spec, {"stated": stated, "node_names": host_names(state, spec.nodes)})
 

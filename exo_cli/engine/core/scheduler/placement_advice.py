@@ -9,12 +9,14 @@ from dataclasses import replace
 from itertools import chain, combinations
 from typing import NamedTuple
 
+from exo_cli.engine.core.engines import LLAMACPP, engine_profile
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.placement import Plan, format_place_command, without_instances
+from exo_cli.engine.core.placement.capability_match import list_text_engines
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.eligibility import least_recently_used
 from exo_cli.engine.core.placement.engines import AUTO, llamacpp_install_hint, runs_on
@@ -148,7 +150,7 @@ def _relax_layout(request: PlacementRequest) -> Iterator[tuple[str, PlacementReq
 def _relax_engine_and_file(request: PlacementRequest) -> Iterator[tuple[str, PlacementRequest]]:
     """Yield a description template and a changed request for any engine, and then for each other file of the model."""
     relaxed = replace(request, name=None)  # Drop the catalog name, so that the suggestion names the file that fits.
-    if request.command.engine in {"mlx", "llamacpp"}:
+    if request.command.engine in list_text_engines():
         relaxed = relaxed.amend(engine=AUTO)  # This also applies to the other files below.
         yield "on the {engine} engine", relaxed
     for other_file in request.substitutes:
@@ -165,7 +167,7 @@ def _format_command(request: PlacementRequest, plan: Plan, *, names_engine: bool
     if catalog_name:  # The name covers several formats, so do not replace `--engine auto` with the plan's engine.
         command = copy_with(command, {"engine": request.command.engine})
     could_use_llamacpp = bool(catalog_name) or command.model_card.source == "gguf"
-    must_rule_out_llamacpp = request.command.engine == "mlx" and could_use_llamacpp
+    must_rule_out_llamacpp = engine_profile(request.command.engine).is_default and could_use_llamacpp
     place = format_place_command(command, catalog_name, names_engine=names_engine or must_rule_out_llamacpp)
     return " ".join([place, *list_reset_flags(plan.problem.state, command)])
 
@@ -317,7 +319,7 @@ def _list_setup_steps(state: State, request: PlacementRequest) -> Iterator[_Setu
     """Yield the steps that the usable nodes still lack: llama.cpp itself, a GPU build of it, and RPC between them."""
     allowed = request.command.nodes or state.nodes
     servers = {key: node.facts for key, node in state.nodes.items() if key in allowed and not node.facts.is_client}
-    without_engine = [facts for facts in servers.values() if not runs_on("llamacpp", facts)]
+    without_engine = [facts for facts in servers.values() if not runs_on(LLAMACPP, facts)]
     if names := ", ".join(shorten_node_name(facts.name) for facts in without_engine):
         yield _SetupStep(f"llama.cpp on {names}", llamacpp_install_hint(names), _install_llamacpp)
     # `_enable_gpus` changes the facts only if llama.cpp cannot use one of the node's GPUs.
@@ -332,7 +334,7 @@ def _list_setup_steps(state: State, request: PlacementRequest) -> Iterator[_Setu
 
 
 def _install_llamacpp(facts: NodeFacts) -> NodeFacts:
-    return copy_with(facts, {"engines": (*facts.engines, "llamacpp")})
+    return copy_with(facts, {"engines": (*facts.engines, LLAMACPP)})
 
 
 def _enable_gpus(facts: NodeFacts) -> NodeFacts:

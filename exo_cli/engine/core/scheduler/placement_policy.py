@@ -8,6 +8,14 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.engines import (
+    ENGINES,
+    LLAMACPP,
+    MLX,
+    engine_name,
+    engine_profile,
+    weight_format,
+)
 from exo_cli.engine.core.errors import InfeasibleError
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.frozen import copy_with
@@ -16,9 +24,10 @@ from exo_cli.engine.core.models.gguf_layer_kinds import find_unproven_matrix
 from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.models.gguf_mlx import converted_card, list_requantized_types, unsupported_feature
 from exo_cli.engine.core.placement.adapter import validate_adapter
+from exo_cli.engine.core.placement.capability_match import has_multimodal, list_text_engines
 from exo_cli.engine.core.placement.command_line import format_model_argument, format_place_command
 from exo_cli.engine.core.placement.draft import validate_draft
-from exo_cli.engine.core.placement.engines import engine_profile, install_hint, runs_on
+from exo_cli.engine.core.placement.engines import install_hint, is_offloaded, llamacpp_install_hint, runs_on
 from exo_cli.engine.core.placement.model_kind import EXAMPLE_MODELS, check_capabilities
 from exo_cli.engine.core.placement_options import EngineOptions
 from exo_cli.engine.core.protocol.commands import PlaceInstance
@@ -43,9 +52,10 @@ class ModelFormat:
     @property
     def engines(self) -> tuple[str, ...]:
         """The engines that generate text from this kind of file."""
-        if self.card.source != "gguf":
-            return ("mlx",)
-        return ("llamacpp",) if self.card.gguf_layout else ("mlx", "llamacpp")
+        readers = [name for name in list_text_engines() if weight_format(self.card) in ENGINES[name].formats]
+        if self.card.gguf_layout:  # The card is already sized for offloading.
+            return tuple(name for name in readers if is_offloaded(name, self.card))
+        return tuple(readers)
 
     @cached_property
     def unsupported_by_mlx(self) -> str | None:
@@ -67,14 +77,17 @@ class ModelFormat:
     @property
     def is_draft_head(self) -> bool:
         """Whether a GGUF file only drafts for another model."""
-        layout = self.size_for("llamacpp").gguf_layout
+        layout = self.size_for(LLAMACPP).gguf_layout
         return bool(layout and layout.draft_head and layout.draft_head.is_whole_file)
 
     def size_for(self, engine: str) -> ModelCard:
         """Return the card with the sizes that the model has in an engine."""
-        if not self.headers or engine not in {"mlx", "llamacpp"}:
-            return self.card
-        return self._mlx_card if engine == "mlx" else self._llamacpp_card
+        profile = engine_profile(engine)
+        if self.headers and profile.converts_gguf:
+            return self._mlx_card
+        if self.headers and profile.memory == "offload":
+            return self._llamacpp_card
+        return self.card
 
     @cached_property
     def _mlx_card(self) -> ModelCard:
@@ -107,13 +120,13 @@ def resolve_command(
     command = copy_with(command, {"model_card": _size_card_for_engine(state, model, command.engine)})
     command = _resolve_draft(state, command, draft)
     if command.adapter:
-        reason = validate_adapter(command.model_card, command.adapter, command.engine)
+        reason = validate_adapter(command.model_card, command.adapter, command.engine, state.iter_facts())
         if reason:
             adapter = quote(format_model_argument(command.adapter))
             raise _unsupported(f"--adapter: {reason}", f"exo place SAFETENSORS_MODEL --engine mlx --adapter {adapter}")
     check_capabilities(state, command, capability)
     if command.kv_bits:
-        _check_kv_bits(command)
+        _check_kv_bits(state, command)
     if command.mmap_experts:
         _check_expert_option(command, "--mmap-experts", without={"mmap_experts": False})
     if command.wants_expert_cache:
@@ -134,21 +147,22 @@ def _check_llamacpp_options(command: PlaceInstance) -> None:
         return
     if layout and layout.pooling:  # It is an embedding or reranking model.
         raise _unsupported(f"--prefill-batch: {card.model_id} does not generate text", hint)
-    min_tokens = engine_profile("llamacpp").gpu_batch_tokens
+    min_tokens = engine_profile(LLAMACPP).gpu_batch_tokens
     has_image_encoder = bool(card.projector_bytes)
     if has_image_encoder and command.batch_tokens < min_tokens:
         raise _unsupported(f"--prefill-batch: an image must fit in one batch, so use at least {min_tokens}", hint)
 
 
-def _check_kv_bits(command: PlaceInstance) -> None:
+def _check_kv_bits(state: State, command: PlaceInstance) -> None:
     """Raise InfeasibleError if the engine cannot quantize this model's KV cache."""
     card = command.model_card
     hint = format_place_command(copy_with(command, {"kv_bits": None}))
-    if command.engine == "mlx":
-        check_kv_quantization(card, command, hint)
-    elif command.engine != "llamacpp":
+    profile = engine_profile(command.engine, state.iter_facts())
+    if "kv_bits" not in profile.options:
         raise _unsupported(f"--kv-bits requires the mlx or llamacpp engine, not {command.engine!a}", hint)
-    elif card.head_dim % GROUP_SIZE:
+    if profile.architectures == "decoder":
+        check_kv_quantization(card, command, hint)
+    elif profile.memory == "offload" and card.head_dim % GROUP_SIZE:
         raise _unsupported(f"--kv-bits: the head size of {card.model_id} is not a multiple of {GROUP_SIZE}", hint)
 
 
@@ -169,21 +183,31 @@ def _unsupported(reason: str, *hints: str) -> InfeasibleError:
 def _size_card_for_engine(state: State, model: ModelFormat, engine: str) -> ModelCard:
     """Return a model's card with its memory sizes in an engine. Raises InfeasibleError if the engine cannot run it."""
     card = model.card
-    if engine.startswith("mlx") and card.source == "gguf" and not card.supports("completion"):
-        hint = format_place_command(PlaceInstance(model_card=card, engine="llamacpp"))
+    profile = engine_profile(engine, state.iter_facts())
+    if profile.architectures and card.source == "gguf" and not card.supports("completion"):
+        hint = format_place_command(PlaceInstance(model_card=card, engine=LLAMACPP))
         raise _unsupported(f"{card.model_id} is a GGUF embedding or reranking model, which needs llama.cpp", hint)
-    if engine == "mlx":
+    if profile.formats and weight_format(card) not in profile.formats:
+        raise _wrong_format_error(card, engine)
+    if profile.architectures == "decoder":
         _check_mlx_support(state, model)
-    elif engine == "llamacpp":
+    elif profile.memory == "offload":
         _check_llamacpp_support(model)
     return model.size_for(engine)
 
 
+def _wrong_format_error(card: ModelCard, engine: str) -> InfeasibleError:
+    subject = f"the {engine_name(engine)} engine"
+    place = format_place_command(PlaceInstance(model_card=card))
+    if weight_format(card) == "gguf":
+        reason = f"{subject} runs only safetensors models, and {card.model_id} is a GGUF file"
+        return _unsupported(reason, f"{place} --engine auto")
+    reason = f"{subject} runs only GGUF files, and {card.model_id} is a safetensors model"
+    return _unsupported(reason, f"{place} --engine mlx")
+
+
 def _check_llamacpp_support(model: ModelFormat) -> None:
     card = model.card
-    if card.source != "gguf":
-        reason = f"the llamacpp engine runs only GGUF files, and {card.model_id} is a safetensors model"
-        raise _unsupported(reason, f"{format_place_command(PlaceInstance(model_card=card))} --engine mlx")
     if card.supports("rerank"):
         _check_needs_no_token_types(model)
     if card.supports("completion") and not model.is_draft_head:
@@ -195,14 +219,14 @@ def _check_mlx_support(state: State, model: ModelFormat) -> None:
     card = model.card
     if card.source != "gguf" and not card.own_code and not model.is_known_to_mlx_lm:
         reason = f"{card.model_id} has architecture {card.family!a}, which mlx-lm does not support"
-        if any(runs_on("mlx-embedding", node.facts) for node in state.nodes.values()):  # mlx-vlm is installed.
+        if any(map(has_multimodal, state.iter_facts())):  # mlx-vlm is installed.
             raise _unsupported(reason)
         raise _unsupported(f"{reason}; mlx-vlm adds others, but is not installed", install_hint("multimodal"))
     _check_is_causal(model)
     if feature := model.unsupported_by_mlx:
         hints = [f"exo place {quote(card.path or card.model_id)} --engine llamacpp"]
-        if not any(runs_on("llamacpp", node.facts) for node in state.nodes.values()):
-            hints.insert(0, install_hint("llamacpp"))
+        if not any(runs_on(LLAMACPP, node.facts) for node in state.nodes.values()):
+            hints.insert(0, llamacpp_install_hint())
         raise _unsupported(f"the mlx engine cannot run {card.model_id}: unsupported GGUF {feature}", *hints)
 
 
@@ -226,11 +250,11 @@ def _resolve_draft(state: State, command: PlaceInstance, draft_format: ModelForm
     if isinstance(draft, ModelCard):  # Otherwise it is unset, or names a method such as `lookup`.
         if not draft.supports("completion"):
             raise _unsupported(f"--draft: {draft.model_id} does not generate text")
-        if draft_format and draft_format.is_draft_head and command.engine != "llamacpp":
-            hint = format_place_command(copy_with(command, {"engine": "llamacpp"}))
+        if draft_format and draft_format.is_draft_head and engine_profile(command.engine).memory != "offload":
+            hint = format_place_command(copy_with(command, {"engine": LLAMACPP}))
             raise _unsupported(f"--draft: {draft.model_id} is a draft head, which needs the llamacpp engine", hint)
         draft = _size_card_for_engine(state, draft_format or ModelFormat(draft), command.engine)
-    if reason := validate_draft(command.model_card, draft, command.engine):
+    if reason := validate_draft(command.model_card, draft, command.engine, state.iter_facts()):
         raise _unsupported(f"--draft: {reason}", format_place_command(copy_with(command, {"draft": None})))
     return copy_with(command, {"draft": draft})
 
@@ -244,15 +268,16 @@ def check_kv_quantization(card: ModelCard, options: EngineOptions, hint: str) ->
 
 def resolve_transport(command: PlaceInstance) -> PlaceInstance:
     """Return the command with the tensor strategy if it uses RDMA. Raises InfeasibleError for an unusable transport."""
+    transports = engine_profile(command.engine).transports
     if command.transport == "rdma":
         # Without `--strategy tensor`, `--layers` assigns whole layers to the nodes, which makes a pipeline.
         layers_imply_pipeline = command.layers is not None and command.strategy != "tensor"
-        if command.engine == "mlx" and command.strategy != "pipeline" and not layers_imply_pipeline:
+        if "rdma" in transports and command.strategy != "pipeline" and not layers_imply_pipeline:
             return copy_with(command, {"strategy": "tensor"})
         layers = None if layers_imply_pipeline else command.layers
-        hint = format_place_command(copy_with(command, {"engine": "mlx", "strategy": "tensor", "layers": layers}))
+        hint = format_place_command(copy_with(command, {"engine": MLX, "strategy": "tensor", "layers": layers}))
         raise InfeasibleError("--transport rdma requires the mlx engine and the tensor strategy", hint)
-    if command.transport == "tls" and command.engine not in {"mlx", "llamacpp"}:
-        hint = format_place_command(copy_with(command, {"engine": "mlx"}))
+    if command.transport == "tls" and "tls" not in transports:
+        hint = format_place_command(copy_with(command, {"engine": MLX}))
         raise InfeasibleError("--transport tls requires the mlx or llamacpp engine", hint)
     return command

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple, Self
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.engines import engine_profile, weight_format
 from exo_cli.engine.core.errors import ExoError, InfeasibleError, Rejection, UsageError, rejection_to_error
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
@@ -65,8 +66,9 @@ class Variant(NamedTuple):
     def to_candidate(self, state: State, plan: Plan) -> Candidate:
         """Return one of this variant's plans with what the score must know about the variant."""
         is_placed = bool(matching_instances(state, self.command))
-        is_lossy = self.command.engine == "mlx" and self.format.is_lossy_on_mlx
-        is_unproven = self.command.engine == "mlx" and self.format.unproven_on_mlx is not None
+        is_converted = engine_profile(self.command.engine).converts_gguf
+        is_lossy = is_converted and self.format.is_lossy_on_mlx
+        is_unproven = is_converted and self.format.unproven_on_mlx is not None
         return Candidate(plan, is_placed, self.format.is_stored, is_lossy, is_unproven)
 
 
@@ -104,8 +106,7 @@ class Outcome(NamedTuple):
 
 def list_variants(state: State, request: PlacementRequest) -> list[Variant]:
     """Return a variant for each engine and format that a request allows, with an error if that pair cannot work."""
-    # If the requested engine suits no format, try it with the first, so that there is always a variant.
-    pairs = list(_list_pairs(request)) or [(request.command.engine, request.formats[0])]
+    pairs = list(_list_pairs(request)) or [(request.command.engine, _choose_readable_format(state, request))]
     variants = list[Variant]()
     for engine, model_format in pairs:
         command = copy_with(request.command, {"engine": engine, "model_card": model_format.card})
@@ -124,6 +125,12 @@ def list_variants(state: State, request: PlacementRequest) -> list[Variant]:
     return variants
 
 
+def _choose_readable_format(state: State, request: PlacementRequest) -> ModelFormat:
+    """Return the first format that the requested engine reads, or else the first, so that there is always a variant."""
+    formats = engine_profile(request.command.engine, state.iter_facts()).formats
+    return next((each for each in request.formats if weight_format(each.card) in formats), request.formats[0])
+
+
 def _list_pairs(request: PlacementRequest) -> Iterator[tuple[str, ModelFormat]]:
     """Yield the (engine, format) pairs that the requested engine allows.
 
@@ -134,7 +141,7 @@ def _list_pairs(request: PlacementRequest) -> Iterator[tuple[str, ModelFormat]]:
     for model_format in request.formats:
         dedicated = dedicated_engine(model_format.card)
         is_safetensors = model_format.card.source != "gguf"
-        if dedicated and (requested == AUTO or (requested == "mlx" and is_safetensors)):
+        if dedicated and (requested == AUTO or (engine_profile(requested).is_default and is_safetensors)):
             yield dedicated, model_format
             continue
         for engine in model_format.engines:
@@ -206,22 +213,24 @@ def _rank_error(state: State, outcome: Outcome) -> tuple[bool, bool, bool]:
     """
     command = outcome.variant.command
     is_installed = any(runs_on(command.engine, node.facts) for node in state.nodes.values())
-    is_other_engine_implied = _find_implied_engine(command) not in (None, command.engine)
     failed_before_planning = outcome.rejection is None
-    return is_other_engine_implied, not is_installed, failed_before_planning
+    return not _suits_options(command), not is_installed, failed_before_planning
 
 
-def _find_implied_engine(command: PlaceInstance) -> str | None:
-    """Return the engine that a command's engine-specific options require, or None if it has no such option."""
+def _suits_options(command: PlaceInstance) -> bool:
+    """Return whether a command's engine is of the kind that its options imply, if they imply one."""
+    profile = engine_profile(command.engine)
+    can_offload = profile.memory == "offload"
+    reads_safetensors = "safetensors" in profile.formats
     if command.mmap_experts or command.wants_expert_cache or command.batch_tokens or command.processor:
-        return "llamacpp"
+        return can_offload
     if command.draft == "mtp":
-        return "llamacpp" if command.model_card.source == "gguf" else "mlx"
+        return can_offload if command.model_card.source == "gguf" else reads_safetensors
     if isinstance(command.draft, ModelCard):
         if find_draft_head(command.model_card, command.draft):  # The draft is a GGUF head, not a whole model.
-            return "llamacpp"
+            return can_offload
         if command.draft.source != "gguf":
-            return "mlx"
-    if command.strategy == "tensor" or command.transport == "rdma" or command.adapter:
-        return "mlx"
-    return None
+            return reads_safetensors
+    if command.strategy == "tensor" or command.transport == "rdma":
+        return profile.splitting == "ring"
+    return not command.adapter or "adapter" in profile.options

@@ -39,6 +39,7 @@ from exo_cli.engine.core.placement.connectivity import find_broken_links, ring_h
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.disk import has_full_disk
 from exo_cli.engine.core.placement.eligibility import is_in_use
+from exo_cli.engine.core.placement.engines import list_usable_gpus
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_STEP
 from exo_cli.engine.core.placement.refusal import reject_insufficient_memory
 from exo_cli.engine.core.placement.score import LARGE_DOWNLOAD_BYTES
@@ -245,19 +246,20 @@ def _has_lost_device(state: State, instance: Instance) -> bool:
 
     A serving instance stays, because a driver may fail to list a GPU for a moment.
     """
-    return any(_needs_missing_gpu(state, shard) for shard in instance.shards) and not is_serving(state, instance)
+    needs_missing_gpu = any(_needs_missing_gpu(state, instance, shard) for shard in instance.shards)
+    return needs_missing_gpu and not is_serving(state, instance)
 
 
-def _needs_missing_gpu(state: State, shard: Shard) -> bool:
+def _needs_missing_gpu(state: State, instance: Instance, shard: Shard) -> bool:
     """Return whether a shard has reserved a GPU that its node no longer offers to the shard's engine."""
     if not shard.devices or shard.node_id not in state.nodes:
         return False
-    # Compare the GPUs by their ID and their name in llama.cpp. The reservations of an MLX shard have None as that name.
+    # Compare the GPUs by their ID and their name in llama.cpp. Other engines' reservations have None as that name.
     reserved = {(gpu.device_id, gpu.llamacpp_name) for gpu in shard.devices}
-    node_gpus = state.nodes[shard.node_id].facts.devices
+    node_gpus = list_usable_gpus(instance.engine, state.nodes[shard.node_id].facts)
     if shard.offload is not None:  # Only a llama.cpp shard has an offload plan.
         return not reserved.issubset((gpu.device_id, gpu.llamacpp_name) for gpu in node_gpus)
-    return not reserved.issubset((gpu.device_id, None) for gpu in node_gpus if gpu.runs_mlx)
+    return not reserved.issubset((gpu.device_id, None) for gpu in node_gpus)
 
 
 def _is_out_of_disk(state: State, instance: Instance) -> bool:

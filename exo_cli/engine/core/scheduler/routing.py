@@ -18,8 +18,9 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.adoption import find_unsupported_feature, list_ignored_options
 from exo_cli.engine.core.conversations import Conversation, digest_conversation
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.events import Event, RunnerStatusUpdated, TaskCreated, TaskStatusUpdated
-from exo_cli.engine.core.fair_share import MAX_WAITING_TASKS, MLX_SLOTS, is_background
+from exo_cli.engine.core.fair_share import MAX_WAITING_TASKS, is_background
 from exo_cli.engine.core.health import Condition, ConditionKind, Impact, affects, impact_of
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance
@@ -456,7 +457,7 @@ def _count_slots(instance: Instance) -> int:
         return offload.n_slots
     if server := instance.model_card.server:
         return server.n_slots
-    return MLX_SLOTS if instance.engine == "mlx" else 1
+    return engine_profile(instance.engine).n_slots
 
 
 def _count_requests_ahead(load: Counter[_LoadKey], replica: Instance, routing: Routing) -> int:

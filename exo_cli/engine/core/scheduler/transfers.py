@@ -4,6 +4,7 @@ import math
 from collections.abc import Container, Mapping
 from typing import NamedTuple
 
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import best_link
 from exo_cli.engine.core.placement.eligibility import find_replacement, is_draining
@@ -33,14 +34,15 @@ def can_exchange(state: State, source: Instance, target: Instance) -> bool:
     def describe_cache(instance: Instance) -> tuple[object, ...]:
         cards = [(card.model_id, card.version) for card in (instance.model_card, instance.adapter) if card]
         # llama.cpp's states include those of a draft head or model.
-        has_draft_state = instance.engine == "llamacpp" and instance.effective_draft not in ("none", "lookup")
+        is_offloaded = engine_profile(instance.engine).memory == "offload"
+        has_draft_state = is_offloaded and instance.effective_draft not in ("none", "lookup")
         runner = state.runners.get(instance.shards[0].runner_id)
         status = runner.status if runner else None
         cache_format = status.cache_format if isinstance(status, RunnerReady | RunnerRunning) else ""
         return instance.engine, cards, instance.kv_bits, cache_format, has_draft_state and instance.effective_draft
 
     is_unsplit = len(source.shards) == len(target.shards) == 1
-    has_cache = source.engine in ("mlx", "llamacpp") and source.model_card.supports("completion")
+    has_cache = engine_profile(source.engine).has_prefix_cache and source.model_card.supports("completion")
     return is_unsplit and has_cache and describe_cache(source) == describe_cache(target)
 
 

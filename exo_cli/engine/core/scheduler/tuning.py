@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.desired_state import desired_instances, placement_status
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import PlacementAdopted, TuningSaved
 from exo_cli.engine.core.instance import Configuration, Instance, Shard, TunableOptions, Tuning
@@ -255,7 +256,7 @@ def _list_expert_cpu_percents(_state: State, instance: Instance) -> Iterator[int
 def _list_drafts(_state: State, instance: Instance) -> Iterator[object]:
     """Yield the other speculative decoding modes that the model and engine support."""
     card = instance.model_card
-    may_use_mtp = instance.engine == "llamacpp" and len(instance.shards) == 1
+    may_use_mtp = engine_profile(instance.engine).memory == "offload" and len(instance.shards) == 1
     for draft in ("none", "lookup", "mtp"):
         if draft == "mtp" and not may_use_mtp:
             continue

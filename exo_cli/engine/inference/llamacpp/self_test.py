@@ -12,11 +12,11 @@ import numpy as np
 
 from exo_cli.engine.core.chunks import SampledTokenLogprob, Usage
 from exo_cli.engine.core.devices import DeviceReservation, OffloadPlan
+from exo_cli.engine.core.engines import ENGINES
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.numerics import RMS, Tolerance, compare
 from exo_cli.engine.core.models.gguf_header import card_from_headers
 from exo_cli.engine.core.models.gguf_vocabulary import SENTENCEPIECE
-from exo_cli.engine.core.placement.engines import ENGINES
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.self_test import (
     CONTEXT_TOKENS,

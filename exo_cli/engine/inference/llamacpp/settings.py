@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from exo_cli.engine.core.devices import OffloadPlan
+from exo_cli.engine.core.engines import ENGINES
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.models.layout import DraftHead, Pooling
-from exo_cli.engine.core.placement.engines import ENGINES
 from exo_cli.engine.core.placement.gguf_drafts import LOOKUP_DRAFT_TOKENS, count_draft_tokens, find_draft_head
 from exo_cli.engine.core.placement.offload import CPU_BATCH_TOKENS, MAX_SLOTS, SPLIT_CPU_BATCH_TOKENS
 from exo_cli.engine.inference import EngineError

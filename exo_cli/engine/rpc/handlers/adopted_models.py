@@ -3,10 +3,10 @@
 from collections.abc import Mapping, Sequence
 
 from exo_cli.engine.core.desired_state import desired_instances
+from exo_cli.engine.core.engines import ADOPTED
 from exo_cli.engine.core.errors import BadDataError, InfeasibleError
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.placement.engines import ADOPTED
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.scheduler.change_preview import build_change
 from exo_cli.engine.core.scheduler.cluster_file import name_server_node

@@ -26,6 +26,7 @@ from exo_cli.engine.core.chunks import (
     TokenLogprob,
 )
 from exo_cli.engine.core.conversations import Turn
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.errors import (
     AuthError,
     BadStateError,
@@ -43,7 +44,6 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.limits import check_generation
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
-from exo_cli.engine.core.placement.engines import ENGINES, engine_name
 from exo_cli.engine.core.placement.model_kind import missing_capability_error
 from exo_cli.engine.core.placement.workloads import AGENT_CONTEXT_TOKENS
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
@@ -240,7 +240,7 @@ class _Generation:
         request, instance = self._request, route.instance
         if not isinstance(request, ChatParams) or request.raw:
             return route
-        if instance.is_adopted or engine_name(instance.engine) not in ENGINES:  # It renders its own prompts.
+        if engine_profile(instance.engine).renders_own_prompts:
             return route
         now = self._node.now().at.astimezone().isoformat()
         stable = self._router.stabilizer.stabilize(request, instance.served_card.model_id, now)
@@ -514,7 +514,8 @@ class _Generation:
         await self._node.store.check_import(instance.model_card)  # An earlier release may have placed it.
         self._progress.start_task(task_id, instance)
         model_warning = warning_field(instance.model_card)  # {"warning": TEXT}, or empty.
-        request_with_checkpoint = response.start_attempt(instance.engine)  # The checkpoint is the output so far.
+        # The checkpoint is the output so far.
+        request_with_checkpoint = response.start_attempt(instance.engine, self._node.state.iter_facts())
         request = self._omit_unreadable_images(request_with_checkpoint, instance)
         turn = self._start_turn(request, instance)
         # The instance's node compares a new prompt with the conversation's previous turn to explain a cache miss.
@@ -735,7 +736,8 @@ async def _result_or_raise(
     if frame.code == "bad_template":
         hint = Hint("exo models search instruct", "or put a valid chat_template.jinja in the model's directory")
         raise UsageError(f"{model}: {frame.error}", hint, code=frame.code, details=details)
-    help_command = "exo image --help" if instance.engine == "mlx-diffusion" else "exo chat --help"
+    is_image_engine = engine_profile(instance.engine).architectures == "diffusion"
+    help_command = "exo image --help" if is_image_engine else "exo chat --help"
     if frame.code == "busy":
         raise UnavailableError(message, help_command, code=frame.code, details=details)
     if frame.code == "bad_request":

@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator
 
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.instance import Instance, Shard
-from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.placement.proposers.rpc_builds import reject_rpc_nodes
 from exo_cli.engine.core.protocol import rpc

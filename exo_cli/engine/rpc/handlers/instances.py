@@ -18,6 +18,7 @@ from exo_cli.engine.core.desired_state import (
     placement_status,
     replica_of,
 )
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.errors import (
     BadStateError,
     ConflictError,
@@ -160,13 +161,12 @@ def _explain_unsaved_prefixes(state: State, instance: Instance) -> str | None:
     is_requested = any(facts.saves_prefixes for facts in hosts)
     if not is_requested or "completion" not in instance_capabilities(state, instance):
         return None
-    if instance.engine == "mlx":
-        required_hosts = hosts
-    elif instance.engine == "llamacpp":  # Rank 0 saves the layers of all ranks.
+    if not engine_profile(instance.engine).has_prefix_cache:
+        return "--save-prefixes needs the mlx or llamacpp engine"
+    required_hosts = hosts
+    if instance.uses_rpc:  # Rank 0 saves the layers of all ranks.
         rank0_node = state.nodes.get(instance.node_ids[0])
         required_hosts = [rank0_node.facts] if rank0_node else []
-    else:
-        return "--save-prefixes needs the mlx or llamacpp engine"
     without_option = [facts.name for facts in required_hosts if not facts.saves_prefixes]
     if not without_option:
         return None

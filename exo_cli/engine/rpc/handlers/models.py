@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 import trio
 
 from exo_cli.engine.client.wait_subjects import describe_wait
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.errors import (
     ConflictError,
     ExoError,
@@ -282,7 +283,7 @@ class LocalModelHandlers:
             if card.path and any(Path(card.path).is_relative_to(folder) for folder in node.store.own_folders(name)):
                 return True  # It was placed by a path inside one of the model's folders.
             # The mlx engine runs a GGUF file from a cached conversion, and `name` may be that conversion.
-            return instance.engine == "mlx" and name in conversion_names(node.store.find(card))
+            return engine_profile(instance.engine).converts_gguf and name in conversion_names(node.store.find(card))
 
         instances = await trio.to_thread.run_sync(lambda: list(filter(uses_files, local)))
         return [instance.instance_id for instance in instances]

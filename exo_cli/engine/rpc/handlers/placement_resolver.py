@@ -15,6 +15,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.declaration import Source
 from exo_cli.engine.core.desired_state import ReplicaView, list_model_instances, placement_status
 from exo_cli.engine.core.diagnostics import NODE_LOST
+from exo_cli.engine.core.engines import ADOPTED, ENGINES, engine_name, engine_profile
 from exo_cli.engine.core.errors import (
     AuthError,
     ConflictError,
@@ -32,7 +33,7 @@ from exo_cli.engine.core.models.architectures import needs_split_check
 from exo_cli.engine.core.models.gguf_mlx import describe_conversion_loss
 from exo_cli.engine.core.placement import Plan, format_place_command
 from exo_cli.engine.core.placement.command_line import format_model_argument, place_params
-from exo_cli.engine.core.placement.engines import ADOPTED, AUTO, ENGINES, engine_name, engine_profile, runs_on
+from exo_cli.engine.core.placement.engines import AUTO, runs_on
 from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions
 from exo_cli.engine.core.placement.score import reads_gguf_natively
 from exo_cli.engine.core.placement_options import (
@@ -212,7 +213,7 @@ def _describe_conversion(state: State, resolved: ResolvedPlacement) -> str | Non
     """Return a warning if the mlx engine would requantize much of a GGUF file, or only stands in for llama.cpp."""
     command = resolved.command
     model = resolved.request.formats[0]
-    if command.engine != "mlx" or not model.headers:
+    if not engine_profile(command.engine).converts_gguf or not model.headers:
         return None
     _, plan = choose_plan_with_evictions(state, command)
     is_native = isinstance(plan, Plan) and reads_gguf_natively(plan)
@@ -242,7 +243,7 @@ def _describe_projector_cost(state: State, resolved: ResolvedPlacement) -> str |
     text_only_card = chosen_format.card.model_copy(update={"projector_bytes": None, "capabilities": None})
     text_only_request = replace(request, formats=[replace(chosen_format, card=text_only_card)])
     command = _choose_variant(state, text_only_request).command
-    if command.engine != "mlx":
+    if not engine_profile(command.engine).converts_gguf:
         return None
     _, plan = choose_plan_with_evictions(state, command)
     if not isinstance(plan, Plan) or not reads_gguf_natively(plan):
@@ -547,7 +548,9 @@ class PlacementResolver:
         Some architectures also get a *split check*, which measures the model's sizes and finds where a pipeline can cut
         it. Return the command with those results. Nothing is checked if no instance would be created.
         """
-        if command.engine != "mlx" or find_existing_instance(self._node.state, command):
+        if engine_profile(command.engine).architectures != "decoder" or find_existing_instance(
+            self._node.state, command
+        ):
             return command
         _, plan = await plan_in_thread(self._node, plan_with_evictions, command)
         if isinstance(plan, Rejection) and not needs_split_check(command.model_card.family):
@@ -568,10 +571,11 @@ class PlacementResolver:
     async def _resolve_format(self, name: str, params: rpc.PlaceParams) -> ResolvedName:
         """Choose between the MLX and GGUF formats of a catalog name, by planning a placement of each.
 
-        The name is returned as it is if the request has an adapter, or names an engine other than llama.cpp.
+        The name is returned as it is if the request has an adapter, or its engine does not need the GGUF file.
         """
         engine = self._node.engine_name(params.get("engine"))
-        if engine not in {AUTO, "llamacpp"} or params.get("adapter") is not None:
+        needs_gguf = engine_profile(engine, self._node.state.iter_facts()).formats == ("gguf",)
+        if not (engine == AUTO or needs_gguf) or params.get("adapter") is not None:
             return ResolvedName(name)
 
         async def build_command(card: ModelCard) -> PlaceInstance:
@@ -600,7 +604,8 @@ class PlacementResolver:
                 return None
             has_llamacpp = any(runs_on("llamacpp", node.facts) for node in self._node.state.nodes.values())
             target_may_run_on_llamacpp = target.source == "gguf" and engine != "mlx" and has_llamacpp
-            if target_may_run_on_llamacpp:
+            needs_gguf = engine_profile(engine, self._node.state.iter_facts()).formats == ("gguf",)
+            if target_may_run_on_llamacpp or needs_gguf:
                 name = entry.headless_gguf or entry.gguf
         return await self._resolve_card(name, engine)
 

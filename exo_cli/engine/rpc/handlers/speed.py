@@ -4,6 +4,7 @@ from collections.abc import Collection
 
 import trio
 
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.errors import ExoError, FailedError
 from exo_cli.engine.core.placement.speed import list_missing_benchmarks
 from exo_cli.engine.core.protocol import rpc
@@ -19,7 +20,6 @@ MIN_MODEL_BYTES = 1 << 30
 """Measuring would take longer than loading a smaller model."""
 WAIT_SECONDS = 30.0
 _STILL_RUNNING = "the measurement is still running"
-_ENGINES_PLANNED_BY_SPEED = {"mlx", "llamacpp"}
 
 
 def list_unmeasured_nodes(state: State, command: PlaceInstance, *, lists_all: bool) -> list[str]:
@@ -31,7 +31,7 @@ def list_unmeasured_nodes(state: State, command: PlaceInstance, *, lists_all: bo
     is_decided = command.layers or find_existing_instance(state, command) or not _has_choice(state, node_ids)
     is_worthwhile = command.strategy == AUTO_STRATEGY or command.model_card.storage_bytes >= MIN_MODEL_BYTES
     needs_speeds = lists_all or (is_worthwhile and not is_decided)
-    if command.engine not in _ENGINES_PLANNED_BY_SPEED or not needs_speeds:
+    if not engine_profile(command.engine).has_speed_model or not needs_speeds:
         return []
     return [node_id for node_id in node_ids if _is_unmeasured(state, node_id)]
 

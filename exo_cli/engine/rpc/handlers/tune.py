@@ -6,6 +6,7 @@ from typing import NamedTuple
 import trio
 
 from exo_cli.engine.core.desired_state import placement_status
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.errors import BadStateError, ExoError, UsageError
 from exo_cli.engine.core.instance import Instance, TunableOptions, Tuning
 from exo_cli.engine.core.lib.frozen import copy_with
@@ -55,7 +56,7 @@ class TuneHandlers:
         if workload.runs < MIN_TUNING_RUNS:
             raise UsageError(f"--runs: --tune needs at least {MIN_TUNING_RUNS} to judge noise", "exo bench --tune")
         instance = await select_instance(self._node, params.get("instance"))
-        if instance.engine not in {"mlx", "llamacpp"}:
+        if not engine_profile(instance.engine).has_speed_model:
             message = f"--tune: the {instance.engine!a} engine has no options to tune"
             raise UsageError(message, f"exo bench {instance.instance_id}")
         if instance.placement.before_trial:

@@ -14,6 +14,7 @@ from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
 
 ENGINE_ENTRY_POINT_GROUP = "exo.engines.v1"
+DESCRIPTOR_ENTRY_POINT_GROUP = f"{ENGINE_ENTRY_POINT_GROUP}.descriptor"
 SCRIPTED_ENGINE_ENV = "EXO_SCRIPTED_ENGINE"
 _ENGINE_NAME_PATTERN = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 
@@ -40,7 +41,7 @@ def discover_plugin_capabilities(engines: Collection[str]) -> tuple[str, ...]:
 
     A plugin declares one with an entry point of its own name in the group `exo.engines.v1.<capability>`.
     """
-    from exo_cli.engine.core.placement.engines import ENGINES  # A node imports this module before pydantic.
+    from exo_cli.engine.core.engines import ENGINES  # A node imports this module before pydantic.
 
     plugins = set(engines) - ENGINES.keys()
     if not plugins:
@@ -62,7 +63,8 @@ def check_engine_argument(engine: str) -> None:
 
 def validate_engine(engine: str) -> str | None:
     """Return an error message if the spec `engine` (`name[:argument]`) is unknown on this machine, else None."""
-    from exo_cli.engine.core.placement.engines import AUTO, ENGINES
+    from exo_cli.engine.core.engines import ENGINES
+    from exo_cli.engine.core.placement.engines import AUTO
 
     name, _, argument = engine.partition(":")
     is_test_engine = name == "scripted" and argument != "" and not is_disabled(name)

@@ -2,9 +2,10 @@
 
 import pytest
 
+from exo_cli.engine.core.engines import PLUGIN_PROFILE, engine_profile
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.placement import choose_plan
-from exo_cli.engine.core.placement.engines import PLUGIN_PROFILE, engine_profile, runs_on
+from exo_cli.engine.core.placement.engines import runs_on
 from exo_cli.engine.core.placement.memory import estimate_memory
 from tests.support.builders import MIB, make_card, make_instance, make_node_facts, make_place_command, make_state
 from tests.support.machines import (

@@ -7,6 +7,8 @@ import sys
 import pytest
 
 from exo_cli.engine.runner.protocol import Assign
+from exo_cli.engine.system import hardware
+from exo_cli.engine.system.software import plugin_descriptors
 from exo_cli.engine.system.software.engine_plugins import (
     ENGINE_ENTRY_POINT_GROUP,
     discover_plugin_capabilities,
@@ -60,3 +62,41 @@ def test_probe_lists_plugin_engines_without_shadowing_builtins(package, monkeypa
 def test_capabilities_are_declared_without_importing_the_plugin(package, monkeypatch):
     monkeypatch.syspath_prepend(str(package))
     assert discover_plugin_capabilities(["mlx", "acme", "broken"]) == ("broken:embedding",)
+
+
+def add_descriptor(package, monkeypatch, source):
+    with (package / "acme-1.0.dist-info/entry_points.txt").open("a") as file:
+        file.write(f"[{ENGINE_ENTRY_POINT_GROUP}.descriptor]\nacme = acme_info:INFO\nmlx = acme_info:INFO\n")
+    (package / "acme_info.py").write_text(f"from exo_cli.api import EngineDescriptor\n{source}\n")
+    monkeypatch.syspath_prepend(str(package))
+    monkeypatch.setenv("PYTHONPATH", str(package))
+    monkeypatch.setattr(plugin_descriptors, "_read_descriptor", plugin_descriptors._read_descriptor.__wrapped__)
+    monkeypatch.setattr(hardware, "probe_backends", lambda _: hardware.Backends(engines=("mlx", "acme", "broken")))
+
+
+@pytest.mark.long
+def test_node_reports_a_descriptor_without_importing_the_plugin(package, monkeypatch):
+    add_descriptor(package, monkeypatch, "print('noise', end='')\nINFO = EngineDescriptor(formats=('gguf',))")
+    facts = hardware.probe_node("a")
+    assert facts.engines == ("mlx", "acme", "broken")
+    assert [(each.engine, each.descriptor.formats) for each in facts.plugin_descriptors] == [("acme", ("gguf",))]
+    assert "acme_info" not in sys.modules
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("source", "reason"),
+    [
+        ("INFO = EngineDescriptor(devices=('tpu',))", "devices.0"),
+        ("INFO = EngineDescriptor(splitting='ring')", "a plugin cannot split a model"),
+        ("INFO = EngineDescriptor(memory='offload')", "offload"),
+        ("INFO = EngineDescriptor(formats=())", "at least one format"),
+        ("INFO = {}", "not an EngineDescriptor"),
+        ("import os; os._exit(3)", "exited with code 3"),
+    ],
+)
+def test_unusable_descriptor_disables_only_its_engine(package, monkeypatch, caplog, source, reason):
+    add_descriptor(package, monkeypatch, source)
+    facts = hardware.probe_node("a")
+    assert (facts.engines, facts.plugin_descriptors) == (("mlx", "broken"), ())
+    assert reason in caplog.text

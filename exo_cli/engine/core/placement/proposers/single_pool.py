@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import DeviceReservation
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.instance import Precision
@@ -28,7 +29,7 @@ from exo_cli.engine.core.placement.connectivity import NodeSet, find_meshes
 from exo_cli.engine.core.placement.cpu_kernels import have_fast_kernels
 from exo_cli.engine.core.placement.disk import storable_layers
 from exo_cli.engine.core.placement.draft import estimate_mtp_bytes
-from exo_cli.engine.core.placement.engines import default_device, engine_profile, runs_on_cpu
+from exo_cli.engine.core.placement.engines import default_device, runs_on_cpu
 from exo_cli.engine.core.placement.memory import MemoryCost, estimate_draft_bytes, estimate_memory
 from exo_cli.engine.core.placement.node_filter import reject_infeasible
 from exo_cli.engine.core.placement.plan import PlacementProblem, Plan, PlannedShard
@@ -50,13 +51,12 @@ _SMALLEST_SHARE = 1
 def validate_sharding(command: PlaceInstance, strategy: str, n_nodes: int) -> str | None:
     """Return why the strategy cannot shard the model across `n_nodes`, regardless of memory, or None."""
     profile = engine_profile(command.engine)
-    # llama.cpp gets here only with a card that lacks the GGUF layout, which its own proposer needs for a split.
-    can_shard = profile.can_shard and command.engine != "llamacpp"
-    if n_nodes > 1 and not can_shard:
+    # A star gets here only with a card that lacks the GGUF layout, which its own proposer needs for a split.
+    if n_nodes > 1 and profile.splitting != "ring":
         return f"the {command.engine} engine cannot split a model"
     if command.transport == "rdma" and (strategy != "tensor" or n_nodes > MAX_RDMA_RANKS):
         return f"RDMA requires the tensor strategy and at most {MAX_RDMA_RANKS} nodes"
-    checks_architecture = n_nodes > 1 and profile.shards_known_architectures_only
+    checks_architecture = n_nodes > 1 and profile.architectures is not None
     if checks_architecture and (reason := _validate_architecture(command.model_card, strategy)):
         return reason
     return load_strategy(strategy).validate(command.model_card, n_nodes)
@@ -123,6 +123,7 @@ class SinglePoolProposer:
         self._card = problem.card
         self._facts = {node_id: problem.state.nodes[node_id].facts for node_id in problem.node_ids}
         engine = problem.command.engine
+        self._profile = engine_profile(engine, self._facts.values())
         self._cpu_ids = {node_id for node_id, facts in self._facts.items() if runs_on_cpu(engine, facts)}
         self._slow_cpu_ids = {node_id for node_id in self._cpu_ids if not have_fast_kernels(problem.state, [node_id])}
         if problem.command.has_float32_cache:  # The fast kernels need a float16 cache.
@@ -153,7 +154,7 @@ class SinglePoolProposer:
         Metal aborts a command buffer that waits a few seconds for a slower rank, and the activation types differ.
         """
         is_tensor_parallel = self._problem.is_sliced(n_nodes=2)  # Any count above one gives the same answer.
-        return self._problem.command.engine == "mlx" and is_tensor_parallel
+        return self._profile.architectures == "decoder" and is_tensor_parallel
 
     def divide_group(self, group: NodeSet) -> Iterator[NodeSet]:
         """Yield the subsets of a group of connected nodes from which the ranks of a split can be drawn."""
@@ -317,7 +318,7 @@ class SinglePoolProposer:
             return cost.total_bytes(len(layers), is_first=is_first, start=layers.start)
 
         # `facts.widens` means that the node's CPU backend upcasts weights to float32 when memory allows.
-        prefers_float32_weights = member.runner.on_cpu and engine == "mlx" and facts.widens
+        prefers_float32_weights = member.runner.on_cpu and self._profile.architectures == "decoder" and facts.widens
         precision: Precision | None = None  # By default, the plan does not dictate a precision.
         if prefers_float32_weights:  # If float32 weights do not fit, the node must keep the weights' stored dtype.
             precision = "float32" if count_bytes("float32") <= member.usable_bytes else "stored"
@@ -423,7 +424,10 @@ class SinglePoolProposer:
             fast_kernels=runner.fast_kernels,
             gguf_kernels=runner.gguf_kernels,
             fused_prefill=runner.fused_prefill,
+            nodes=self._facts.values(),
         )
+        if self._profile.memory == "none":  # Neither does an adapter or a draft take any.
+            return cost
         adapter_bytes = estimate_adapter_bytes(card, command.adapter, on_cpu=runner.on_cpu) if command.adapter else 0
         return replace(
             cost,
