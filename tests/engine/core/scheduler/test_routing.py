@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 from exo_cli.engine.core.events import RunnerStatusUpdated, TaskCreated
-from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT
+from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT, MLX_SLOTS
 from exo_cli.engine.core.health import Condition, ConditionKind
 from exo_cli.engine.core.observed_speeds import SpeedSample, add_sample
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
@@ -67,7 +67,7 @@ def test_faster_replica_wins_until_it_is_busy_enough():
 
 def test_slot_on_a_full_untimed_replica_is_a_whole_request_away():
     cluster = Cluster()
-    start_tasks(cluster.state, "i", routing.MLX_SLOTS)
+    start_tasks(cluster.state, "i", MLX_SLOTS)
     cluster.choose(make_chat("hi"))
     _, full = cluster.routing.predictions
     assert full.queue_seconds == pytest.approx(full.prefill_seconds + full.decode_seconds, rel=0.02)
