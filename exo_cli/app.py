@@ -25,7 +25,6 @@ from typer.core import TyperCommand, TyperGroup
 from exo_cli import __version__
 from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption, PluginInfo
 from exo_cli.api.commands import add_fields_option, build_shared_options
-from exo_cli.cmdutil.option_flags import parse_token_count
 from exo_cli.cmdutil.repeated_options import install_repeat_check
 from exo_cli.commands import ALIASES, COMMANDS
 from exo_cli.config.settings import (
@@ -38,7 +37,7 @@ from exo_cli.config.settings import (
 )
 from exo_cli.engine.core.errors import BadStateError, ExoError, FailedError, InternalError, UsageError
 from exo_cli.engine.core.hints import Hint, quote
-from exo_cli.engine.core.lib.units import parse_duration
+from exo_cli.engine.core.lib.units import parse_duration, parse_token_count
 from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.waits import set_wait_listener
 from exo_cli.ui.console import Console

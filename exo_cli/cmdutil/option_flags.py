@@ -35,12 +35,6 @@ def parse_option(key: str, option: Option, value: Any) -> JsonObject:
     return {key: value}
 
 
-def parse_token_count(value: Any) -> Any:
-    """Convert a text such as `8192` or `32k` to a number. Return any other value unchanged."""
-    match = re.fullmatch(r"([0-9]{1,9})([kK]?)", str(value))
-    return int(match[1]) * (1024 if match[2] else 1) if match else value
-
-
 def parse_node_list(nodes: str) -> list[str]:
     """Parse a list such as `a,node/b` into node names or IDs. Raises UsageError."""
     names = [entry.strip().removeprefix("node/") for entry in nodes.split(",")]

@@ -7,9 +7,10 @@ import typer
 
 from exo_cli.api import BadDataError, Client, Host, UsageError, normalize_model_name
 from exo_cli.cmdutil.adopted_tables import ADOPTED_KEY_TYPES, AdoptedTable, parse_adopted_table, reconcile_adopted
-from exo_cli.cmdutil.option_flags import parse_option, parse_token_count
+from exo_cli.cmdutil.option_flags import parse_option
 from exo_cli.config.input_files import load_toml
 from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.lib.units import parse_token_count
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views

@@ -315,8 +315,8 @@ def find_model(host: Host, model: str, *, details: bool = False) -> rpc.ItemResu
         info: rpc.ModelInfo = {}
         with suppress(ExoError):  # No node is running, or the model is not placed either.
             info = host.call(rpc.model_info(model=name, brief=True))["item"]
-        if info.get("format") == "adopted":
-            raise NotFoundError(f"{name!a} runs on an adopted server, which has its files", "exo ps -o wide")
+        if (kind := info.get("format")) in {"adopted", "hosted"}:
+            raise NotFoundError(f"{name!a} runs on its {kind} server, which has its files", "exo ps -o wide")
         raise NotFoundError(f"{name!a} is not downloaded", f"exo models pull {quote(name)}", "exo models")
     return {"revision": reply.get("revision"), "item": reply["items"][0]}
 

@@ -11,6 +11,7 @@ from typing import Any, cast
 from exo_cli.engine.core.hints import format_hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bit_rate, format_bytes, format_count, format_elapsed
+from exo_cli.engine.core.limits import UNKNOWN_CONTEXT_TOKENS
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.device_text import describe_device, describe_reservations
 from exo_cli.ui.table import Role, Table
@@ -400,6 +401,8 @@ def format_placement(item: rpc.Instance) -> str:
     if item.get("pending_reason"):
         return f"{model}: pending ({format_cell(item.get('progress'))})"
     nodes = format_cell(item.get("nodes")) + _format_shares(item)
+    if item.get("context_tokens") == UNKNOWN_CONTEXT_TOKENS:
+        return f"{model}: on {nodes}, with {format_cell(item.get('engine'))}"
     summary = f"{model}: on {nodes}, {format_cell(item.get('context_tokens'))} tokens of context"
     if original_tokens := item.get("shortened_from_tokens"):
         summary += f" (shortened from {format_cell(original_tokens)} to fit in memory)"

@@ -256,7 +256,13 @@ def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) 
                 host.console.hint(hint)
 
     setup_commands = list[str]()
-    if report.instance is None:
+    if report.instance is None and report.model_info.get("format") == "hosted":
+        place = shlex.join(["exo", "place", request.model])
+        if (context_tokens := report.model_info.get("context_length", 0)) == 0:
+            raise UsageError(f"the context of {request.model} is unknown until its server runs", place)
+        request.check_context(context_tokens)
+        setup_commands.append(place)
+    elif report.instance is None:
         context_tokens = _choose_context_tokens(host, request, report.model_info)
         kv_option = ("--kv-bits", str(request.kv_bits)) if request.kv_bits else ()
         setup_commands.append(shlex.join(["exo", "place", request.model, "--context", str(context_tokens), *kv_option]))

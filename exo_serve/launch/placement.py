@@ -192,9 +192,14 @@ def prepare_instance(
         if max_tokens := error.details.get("context_length"):
             request.check_context(cast("int", max_tokens))
         raise
-    if instance.get("status") == "ready":
-        return instance
-    return host.wait_until_ready(client, instance, None)
+    if instance.get("status") != "ready":
+        instance = host.wait_until_ready(client, instance, None)
+    if instance["context_tokens"] < request.min_tokens:  # A hosted server reports its context only once it runs.
+        message = (
+            f"{request.model} has {instance['context_tokens']} tokens of context, but {request.min_tokens} are needed"
+        )
+        raise UsageError(message, Hint(f"exo stop {quote(request.model)}", "then raise its context in servers.toml"))
+    return instance
 
 
 def _ensure_with_offers(host: Host, client: Client, params: rpc.EnsureParams) -> rpc.Instance:

@@ -211,7 +211,7 @@ class SimExecutor:
 
     def _load(self, process: SimRunner, *, download_attempted: bool = False) -> None:
         """Load the model, downloading missing files first. The runner fails if that download fails."""
-        model_id = process.instance.model_card.model_id
+        model_id = process.instance.weights_instance.model_card.model_id
         if self._is_stopped or process.has_exited:
             return
         if model_id not in self.node.files and not (process.instance.uses_rpc and process.rank):

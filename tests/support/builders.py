@@ -6,7 +6,7 @@ from functools import cached_property
 from types import SimpleNamespace
 
 from exo_cli.engine.core import runners
-from exo_cli.engine.core.adoption import AdoptedServer
+from exo_cli.engine.core.adoption import ForeignServer
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.consensus.effects import Now
 from exo_cli.engine.core.consensus.failure_detector import FailureDetector
@@ -216,7 +216,7 @@ class RoutingNode:
 
 
 def make_adopted_card(node_id):
-    server = AdoptedServer(kind="ollama", node_id=node_id, n_slots=1)
+    server = ForeignServer(kind="ollama", node_id=node_id, n_slots=1)
     return ENGINES["adopted"].stand_in_card.model_copy(update={"server": server, "context_length": 4096})
 
 

@@ -32,7 +32,13 @@ class FakeServer:
     owner, context, n_slots, parses_tools, is_loaded = "somebody", 1024, 4, True, True
 
     def list_routes(self):
-        return {"/v1/models": lambda _: {"data": [self.describe_model()]}, "/v1/chat/completions": self.chat}
+        routes = {"/v1/chat/completions": self.chat, "/v1/completions": self.complete}
+        return routes | {"/v1/models": lambda _: {"data": [self.describe_model()]}}
+
+    def complete(self, body):
+        *events, usage = self.chat(body | {"messages": [{"role": "user", "content": body["prompt"]}]})
+        choices = (event["choices"][0] for event in events)
+        return [*({"choices": [{"text": each.pop("delta").get("content"), **each}]} for each in choices), usage]
 
     def describe_model(self):
         return {"id": "m", "owned_by": self.owner, "max_model_len": self.context}
@@ -151,7 +157,13 @@ class Ollama(FakeServer):
             "/api/version": {"version": self.version},
             "/api/show": self.show,
             "/api/chat": self.chat,
+            "/api/generate": self.complete,
         }
+
+    def complete(self, body):
+        refuse_if(not body["raw"], "the template would apply")
+        *events, end = self.chat(body | {"messages": [{"role": "user", "content": body["prompt"]}]})
+        return [*({"response": event["message"]["content"]} for event in events), end]
 
     def show(self, body):
         has = {"completion": body["model"] != "embedder", "tools": self.parses_tools, "thinking": self.can_think}

@@ -77,6 +77,12 @@ REQUESTS = {
     "Counting a prompt above the context": {"messages": [say("user", "word " * 1100)], "count_only": True},
 }
 NATIVE_OUTCOMES = dict.fromkeys(REQUESTS, "Yes") | {"Reasoning": "Ignored", "A prompt above the context": "Too long"}
+_SERVER_OUTCOMES = {
+    "`strict` tools": "Ignored",
+    "Logprobs": "Refused",
+    "Tokenization": "Refused",
+    "Counting a prompt above the context": "Too long",
+}
 _OUTCOMES_BY_CODE = {"unsupported": "Refused", "context_overflow": "Too long", "generation_failed": "Fails"}
 
 
@@ -98,12 +104,15 @@ def chat(home, model, request):
 
 
 def read_differences(program):
-    """Return a program's column of the manual's table, without the empty cells."""
+    """Return a program's column of the manual's table, without the empty cells, and what the text below it says."""
     table = PAGE.read_text().partition("| Request |")[2].partition("\n\n")[0]
     header, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in f"||{table}".splitlines())
     name = {"lm-studio": "lm studio", "openai": "other"}.get(program, program)
     [column] = (index for index, title in enumerate(header) if name in title.lower())
-    return {request.capitalize(): row[column] for row in rows if row[column] for request in row[0].split(", ")}
+    differences = {request.capitalize(): row[column] for row in rows if row[column] for request in row[0].split(", ")}
+    if program not in {"vllm", "sglang", "llama-server"}:
+        differences["A final assistant message"] = "Refused"
+    return differences | _SERVER_OUTCOMES
 
 
 def check_round_trip(home, model):
@@ -138,6 +147,8 @@ def check_contract(home, model, differences):
     assert n_prompt["Stop strings"] == n_prompt["A limit above the context"]
     assert (answers["Chat"].item["finish_reason"], answers["Chat"].item["usage"]["tokens"]) == ("length", 2)
     assert (answers["Stop strings"].text.strip(), answers["Stop strings"].item["stopped_by"]) == ("1, 2,", "3,")
+    if "Raw prompts" in answers:
+        assert answers["Raw prompts"].text
     assert "does not reason" in answers["Reasoning"].item["usage"]["warning"]
     for name in ("A schema", "A schema and tools"):
         assert answers[name].calls or json.loads(answers[name].text) in ({"city": "Paris"}, {"city": "Rome"})

@@ -1,12 +1,12 @@
-"""What each kind of adopted server can do with a request. Routing and the `adopted` engine both ask."""
+"""What each kind of hosted or adopted server can do with a request. Routing and their engine both ask."""
 
 from collections.abc import Mapping
-from typing import Literal
+from typing import Any, Literal
 
 from pydantic import Field
 
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none
 from exo_cli.engine.core.sampling import DEFAULT_SAMPLING
 from exo_cli.engine.core.tasks import ChatParams
 
@@ -19,16 +19,22 @@ OLLAMA_LEVELS = {"minimal": "low", "low": "low", "medium": "medium", "high": "hi
 
 
 class ServerProfile(FrozenModel):
-    """A server's API, and the features that it lacks for one model."""
+    """A server's API, and the features that it lacks for one model. It `continues` a final assistant message."""
 
     kind: ServerKind
     lacks: tuple[Feature, ...] = ()
+    continues: Literal[True] | None = Field(default=None, exclude_if=is_none)
+
+    @property
+    def traits(self) -> dict[str, Any]:
+        """The fields that every record of a server has."""
+        return {key: getattr(self, key) for key in ServerProfile.model_fields}
 
 
-class AdoptedServer(ServerProfile):
-    """The server of an adopted model, and the one node that has its key and may contact it."""
+class ForeignServer(ServerProfile):
+    """The server of a model, and the one node that has adopted it and may contact it. A hosted one has no such node."""
 
-    node_id: Identifier
+    node_id: Identifier | None = None
     n_slots: int = Field(ge=1, le=MAX_SLOTS)
 
 
@@ -80,19 +86,27 @@ def list_ignored_options(server: ServerProfile, params: ChatParams) -> list[str]
         applied.discard("think")
     if server.kind == "ollama" and params.reasoning_effort in OLLAMA_LEVELS:
         applied.add("reasoning_effort")
+    if has_raw_route(server):
+        applied.add("raw")
     options = collect_options(params).items()
     return [name for name, value in options if name not in applied and value != neutral.get(name)]
 
 
+def has_raw_route(server: ServerProfile) -> bool:
+    """Return whether a server is known to complete a text without a template."""
+    return server.kind != "openai"
+
+
 def find_unsupported_feature(server: ServerProfile, params: ChatParams) -> str | None:
     """Return the feature for which the server must refuse a request, if any."""
-    last = params.messages[-1]
+    # A benchmark can use a chat instead, as can the count by which an Ollama client loads a model.
+    needs_raw_route = params.raw and not (params.benchmark or params.count_only)
     is_requested = {
-        "exo bench": params.benchmark,
-        "tokenization": params.tokenizer_query,
-        "raw prompts": params.raw and not params.count_only,  # An Ollama client loads a model by such a count.
+        "tokenization": params.tokenizer_query or params.prompt_token_ids,
+        "raw prompts": needs_raw_route and (params.json_schema or not has_raw_route(server)),
+        "a suffix": params.suffix,
         "logprobs": params.top_logprobs is not None or params.prompt_logprobs is not None,
-        "continuing an assistant message": last.role == "assistant" and not last.calls,
+        "continuing an assistant message": params.has_prefill and not server.continues,
         "forced tool calls": params.must_call and (server.kind == "ollama" or "tools" in server.lacks),
     }
     return next((feature for feature, value in is_requested.items() if value), None)

@@ -10,7 +10,7 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
-from exo_cli.engine.core.adoption import AdoptedServer
+from exo_cli.engine.core.adoption import ForeignServer
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.models.capabilities import (
@@ -115,7 +115,7 @@ class ModelCard(FrozenModel):
     """Whether an adapter lies beside the weights, into which it may or may not have been merged."""
     projector_bytes: int | None = Field(default=None, ge=0, lt=1 << 60)
     """The size of a GGUF model's image encoder, its `mmproj` file, which `storage_bytes` does not include."""
-    server: AdoptedServer | None = None
+    server: ForeignServer | None = None
     """Present if another program serves the model. Of the card's dimensions, only `context_length` is then real."""
 
     @model_validator(mode="after")
@@ -130,6 +130,11 @@ class ModelCard(FrozenModel):
         if not all(0 < cut < self.n_layers for cut in self.cuts or ()):
             raise ValueError("a cut must lie between two layers")
         return self
+
+    @property
+    def is_adopted(self) -> bool:
+        """Whether a server that exo neither starts nor stops has the model."""
+        return self.server is not None and self.server.node_id is not None
 
     @property
     def revision(self) -> str | None:

@@ -107,7 +107,7 @@ class TokenChunk(FrozenModel):
     """Text generated since the task's previous chunk.
 
     `logprobs`, if requested, covers the tokens whose text ends in this chunk. `generated` extends the request's
-    checkpoint, and may run ahead of the text.
+    checkpoint, and may run ahead of the text. An engine that reports no tokens has `total_tokens`, its count so far.
     """
 
     type: Literal["TokenChunk"] = "TokenChunk"
@@ -117,6 +117,7 @@ class TokenChunk(FrozenModel):
     kind: TextKind = "text"
     logprobs: tuple[SampledTokenLogprob, ...] = ()
     generated: tuple[GeneratedToken, ...] = Field(default=(), exclude_if=lambda value: not value)
+    total_tokens: int = Field(default=0, ge=0, exclude_if=lambda value: not value)
 
 
 class PromptChunk(FrozenModel):

@@ -8,7 +8,7 @@ from exo_cli.engine.core.devices import Backend, Bytes
 from exo_cli.engine.core.lib.frozen import FrozenModel
 
 WeightFormat = Literal["safetensors", "gguf"]
-MemoryModel = Literal["single_pool", "offload", "none"]
+MemoryModel = Literal["single_pool", "offload", "budget", "none"]
 Splitting = Literal["none", "ring", "star"]
 
 
@@ -22,7 +22,7 @@ class EngineDescriptor(FrozenModel):
         splitting: How it runs on several nodes. In a `star`, rank 0 has all files and dials every other rank.
         can_resume: Whether it continues a begun answer from the tokens in a request's `checkpoint`.
         memory: With `single_pool`, a whole shard is on one GPU or in RAM. With `offload`, it may span both. With
-            `none`, another program holds the model, and exo reserves nothing.
+            `budget`, it gets what `servers.toml` grants. With `none`, exo reserves nothing.
         runner_bytes: Memory of a runner without a model.
     """
 

@@ -11,6 +11,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import Backend
 from exo_cli.engine.core.engine_descriptor import EngineDescriptor, WeightFormat
 from exo_cli.engine.core.fair_share import MLX_SLOTS
+from exo_cli.engine.core.hosting import HostedServer
 from exo_cli.engine.core.models.capabilities import TEXT_ONLY, Capability
 from exo_cli.engine.core.placement_options import Transport
 from exo_cli.engine.core.topology import NodeFacts
@@ -67,7 +68,7 @@ class EngineProfile(EngineDescriptor):
         return self.architectures is not None and "gguf" in self.formats
 
 
-ADOPTED, LLAMACPP, MLX = "adopted", "llamacpp", "mlx"
+ADOPTED, HOSTED, LLAMACPP, MLX = "adopted", "hosted", "llamacpp", "mlx"
 """For defaults, hints and the costs of one program. To decide something about an engine, ask its profile."""
 MLX_BACKENDS = ("mlx_metal", "mlx_cuda", "mlx_cpu")
 _SCRIPTED_CARD = ModelCard(
@@ -80,6 +81,7 @@ ADOPTED_CARD = ModelCard(
 )  # fmt: skip
 ENGINES: dict[str, EngineProfile] = {
     ADOPTED: EngineProfile(formats=(), memory="none", runner_bytes=0, is_optional=False, stand_in_card=ADOPTED_CARD),
+    HOSTED: EngineProfile(formats=(), memory="budget", is_optional=False, stand_in_card=ADOPTED_CARD),
     "mlx-diffusion": EngineProfile(
         formats=("safetensors",),
         devices=("metal", "cuda", "cpu"),
@@ -198,3 +200,13 @@ def validate_plugin_descriptor(descriptor: EngineDescriptor) -> str | None:
 def weight_format(card: ModelCard) -> WeightFormat:
     """Return the format of a model's files."""
     return "gguf" if card.source == "gguf" else "safetensors"
+
+
+def server_engine(server: HostedServer) -> str:
+    """Return the `--engine` that selects a hosted server."""
+    return f"{HOSTED}:{server.name}"
+
+
+def find_server(engine: str, model_id: str, node: NodeFacts) -> HostedServer | None:
+    """Return the server that an engine stands for on a node, if that serves the model."""
+    return next((each for each in node.servers if server_engine(each) == engine and model_id in each.model_ids), None)

@@ -52,6 +52,7 @@ class Defect(StrEnum):
         REMOTE_CODE: The model has code that the node does not trust.
         PACKAGE_CHANGED: exo changed on disk after the node started.
         NAN_LOGITS: The model produces NaN or infinite logits.
+        BAD_SERVER: A hosted server does not start as `servers.toml` declares it.
     """
 
     BAD_MODEL = "bad_model"
@@ -61,6 +62,7 @@ class Defect(StrEnum):
     REMOTE_CODE = "remote_code"
     PACKAGE_CHANGED = "package_changed"
     NAN_LOGITS = "nan_logits"
+    BAD_SERVER = "bad_server"
 
 
 MEMORY_CAUSES = frozenset({FailureCause.HOST_MEMORY, FailureCause.DEVICE_MEMORY})

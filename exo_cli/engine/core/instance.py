@@ -15,7 +15,7 @@ from exo_cli.engine.core.engines import ADOPTED, MLX, engine_profile
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.ids import Identifier, ModelName, NodeId, RunnerId
-from exo_cli.engine.core.lib.frozen import FrozenModel, stored_as
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, stored_as
 from exo_cli.engine.core.models.tensor_split import MAX_SHARE, WHOLE, TensorSlice
 from exo_cli.engine.core.options_model import OptionsModel
 from exo_cli.engine.core.placement_options import InstanceOptions, ProcessorKind, Transport, option_values, options_of
@@ -78,7 +78,8 @@ class TunableOptions(FrozenModel):
 class Tuning(FrozenModel):
     """The options that `exo bench --tune` found fastest for a model on some nodes.
 
-    If these nodes lost a race, `faster_node_ids` has those of the winner, in rank order.
+    If these nodes lost a race, `faster_node_ids` has those of the winner, in rank order. If the engine lost one,
+    `faster_engine` is the winner.
     """
 
     model_id: ModelName
@@ -86,6 +87,7 @@ class Tuning(FrozenModel):
     node_ids: tuple[Identifier, ...]
     options: TunableOptions = TunableOptions()
     faster_node_ids: tuple[Identifier, ...] = ()
+    faster_engine: Annotated[str, Field(max_length=4096)] | None = Field(default=None, exclude_if=is_none)
 
     def has_same_subject(self, other: Self) -> bool:
         """Return whether both are for the same model, engine and nodes."""
@@ -162,11 +164,24 @@ class FailedPlan(FrozenModel):
     cause: FailureCause
 
 
+class EngineChoice(FrozenModel):
+    """An engine, with the card and the context that a model has on it."""
+
+    engine: str = Field(max_length=4096)
+    model_card: ModelCard
+    context_tokens: int = Field(ge=1)
+
+    @classmethod
+    def of(cls, instance: Instance) -> Self:
+        return cls(engine=instance.engine, model_card=instance.model_card, context_tokens=instance.context_tokens)
+
+
 class Configuration(FrozenModel):
-    """What a trial of `exo bench --tune` may change about an instance."""
+    """What a trial of `exo bench --tune` may change about an instance. `choice` is for a change of its engine."""
 
     options: TunableOptions
     shards: tuple[Shard, ...] = Field(min_length=1)
+    choice: EngineChoice | None = Field(default=None, exclude_if=is_none)
 
 
 class Placement(FrozenModel):
@@ -248,9 +263,13 @@ class Instance(ResolvedOptions):
         return self.placement.has_float32_cache
 
     @property
-    def is_adopted(self) -> bool:
-        """Whether another program holds the model, and the runner only forwards requests."""
+    def is_foreign(self) -> bool:
+        """Whether a hosted or adopted server holds the model, and the runner only forwards requests."""
         return self.model_card.server is not None
+
+    @property
+    def is_adopted(self) -> bool:
+        return self.model_card.is_adopted
 
     @property
     def is_pinned(self) -> bool:
@@ -344,7 +363,7 @@ class Instance(ResolvedOptions):
     @property
     def weights_instance(self) -> Instance:
         """The instance that says which weight files each node needs: this one, or with RPC all files on rank 0."""
-        if self.is_adopted:  # Under its own name, its empty download would pass for the files of a native replica.
+        if self.is_foreign:  # Under its own name, its empty download would pass for the files of a native replica.
             return self._make_rank0_component(self.model_card.model_copy(update={"model_id": ADOPTED}))
         return self._make_rank0_component(self.model_card) if self.uses_rpc else self
 

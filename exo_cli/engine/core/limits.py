@@ -35,6 +35,8 @@ MIN_SAMPLING_VALUE = 1e-6
 """Smaller values leave the range of float32 in a sampler. Below it, temperature means greedy decoding; top_p and
 repetition_penalty are raised to it."""
 
+UNKNOWN_CONTEXT_TOKENS = (1 << 20) - 1
+"""The context of a hosted server that has yet to report its own. It rules out no request."""
 MAX_FILE_BYTES = 4 << 20
 """A JSON or TOML input file, including config.toml."""
 MAX_TOML_KEY_PARTS = 16

@@ -83,7 +83,7 @@ class ModelSpec(ResolvedOptions, PlacementOptions):
 
     @property
     def is_adopted(self) -> bool:
-        return self.model_card.server is not None
+        return self.model_card.is_adopted
 
     def has_same_options(self, other: Self) -> bool:
         """Return whether both have the same model and values, whatever their weights and numbers of replicas."""

@@ -335,7 +335,7 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
 
     status_fields = vars(status)
     if server := status_fields.get("server"):
-        _update_adopted_instance(state, runner_id, server)
+        _update_foreign_instance(state, runner_id, server)
     elif not status_fields.get("fallbacks") and not status_fields.get("cache_format"):
         status = _INTERNED_STATUSES.get(type(status), status)  # It carries no data, so interning it saves memory.
 
@@ -356,17 +356,19 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
     state.runners[runner_id] = Runner(status, event.attempt, since_index, since, ring_endpoint, device_bytes)
 
 
-def _update_adopted_instance(state: State, runner_id: str, status: ServerStatus) -> None:
+def _update_foreign_instance(state: State, runner_id: str, status: ServerStatus) -> None:
     """Give an instance its server's current context, slots and features, which routing and clients read."""
     instance = state.instance_of_runner(runner_id)
     if instance is None or instance.model_card.server is None:
         return
-    server = copy_with(
-        instance.model_card.server, {"kind": status.kind, "n_slots": status.n_slots, "lacks": status.lacks}
-    )
+    server = copy_with(instance.model_card.server, status.traits | {"n_slots": status.n_slots})
     card = copy_with(instance.model_card, {"server": server, "context_length": status.context_tokens})
-    if card != instance.model_card:
-        update_instance(state, instance.instance_id, {"model_card": card, "context_tokens": status.context_tokens})
+    if card == instance.model_card:
+        return
+    changes: dict[str, object] = {"model_card": card, "context_tokens": status.context_tokens}
+    if instance.has_default_context and not instance.is_adopted:  # Or it would seem to have been shortened.
+        changes["placement"] = copy_with(instance.placement, {"default_context_tokens": status.context_tokens})
+    update_instance(state, instance.instance_id, changes)
 
 
 def _update_failures(state: State, runner_id: str, status: RunnerStatus, index: int, at: datetime | None) -> None:

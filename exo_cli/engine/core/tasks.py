@@ -424,6 +424,12 @@ class ChatParams(ToolParams):
         return "completion" if all(image.optional for image in self.images) else "vision"
 
     @property
+    def has_prefill(self) -> bool:
+        """Whether the response continues the last message."""
+        last = self.messages[-1]
+        return not self.raw and last.role == "assistant" and not last.calls
+
+    @property
     def images(self) -> list[InputImage]:
         return [image for message in self.messages for image in message.images]
 

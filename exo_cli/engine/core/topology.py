@@ -11,6 +11,7 @@ from pydantic import Field
 
 from exo_cli.engine.core.devices import MAX_DEVICES, Device, DeviceSpeed, Host, Throughput
 from exo_cli.engine.core.engine_descriptor import DescribedEngine
+from exo_cli.engine.core.hosting import MAX_SERVERS, HostedServer
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, is_none
 
@@ -126,6 +127,7 @@ class NodeFacts(FrozenModel):
             in its prefill buffers.
         max_llama_build: The highest build number that its llama.cpp may have. Absent before format 11.
         threads: The CPU threads of a runner that is alone. Null before protocol 6.
+        servers: The servers that it can host.
     """
 
     name: str = Field(max_length=128)
@@ -172,6 +174,7 @@ class NodeFacts(FrozenModel):
     caches_experts_in_graph: bool = False
     max_llama_build: int | None = Field(default=None, ge=0, lt=1 << 31, exclude_if=is_none)
     threads: int | None = Field(default=None, ge=1)
+    servers: tuple[HostedServer, ...] = Field(default=(), max_length=MAX_SERVERS, exclude_if=lambda value: not value)
 
     @property
     def all_addresses(self) -> tuple[str, ...]:

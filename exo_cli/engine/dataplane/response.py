@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from io import StringIO
+from typing import NamedTuple
 
 from exo_cli.engine.core.chunks import (
     CallChunk,
@@ -23,6 +24,14 @@ from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.system.random_ids import random_id, random_seed
 
 
+class _EarlierOutput(NamedTuple):
+    """The output that has become a part of the request."""
+
+    text: str = ""
+    reasoning: str = ""
+    n_tokens: int = 0
+
+
 class ResponseTracker:
     """Joins the streams of a request's attempts into one.
 
@@ -31,6 +40,8 @@ class ResponseTracker:
 
     The *checkpoint* holds the tokens generated so far. `_delivered` has a `StringIO` for each kind of output, with
     the text that the client has received. A buffer's position marks how much of it the current attempt has replayed.
+
+    Without tokens to resume from, `continue_from_text` makes the output so far a part of the request instead.
     """
 
     def __init__(self, request: GenerationParams, now: float) -> None:
@@ -52,16 +63,18 @@ class ResponseTracker:
         self._prompt_usage: Usage | None = None
         self._first_token_seconds: float | None = None
         self._is_resumed = False
+        self._n_counted_tokens = 0  # Those of an engine that reports none for the checkpoint.
+        self._earlier = _EarlierOutput()
 
     @property
     def n_tokens(self) -> int:
-        """The number of tokens in the checkpoint."""
-        return sum(token.n_tokens for token in self._tokens)
+        """The number of tokens generated for the current `request`, whether or not they are in a checkpoint."""
+        return sum(token.n_tokens for token in self._tokens) or self._n_counted_tokens
 
     @property
     def progress(self) -> int:
         """A count that grows whenever an attempt gets further than all earlier ones, in the prompt or the output."""
-        return self._max_prefilled_tokens + self.n_tokens
+        return self._max_prefilled_tokens + self._earlier.n_tokens + self.n_tokens
 
     @property
     def can_resume(self) -> bool:
@@ -71,12 +84,12 @@ class ResponseTracker:
     @property
     def text(self) -> str:
         """The answer that the client has received so far."""
-        return self._delivered["text"].getvalue()
+        return self._earlier.text + self._delivered["text"].getvalue()
 
     @property
     def reply(self) -> ChatMessage:
         """The message that the client has received so far."""
-        reasoning = self._delivered["reasoning"].getvalue() or None
+        reasoning = self._earlier.reasoning + self._delivered["reasoning"].getvalue() or None
         return ChatMessage(role="assistant", content=self.text, reasoning=reasoning, calls=tuple(self.calls))
 
     @property
@@ -88,6 +101,39 @@ class ResponseTracker:
         last = request.messages[-1]
         continues_text = request.raw or (last.role == "assistant" and last.content and not last.calls)
         return not (continues_text or self.text.strip() or self.calls)
+
+    @property
+    def continuation(self) -> GenerationParams | None:
+        """The request for the rest of the response, on any engine. None if its text does not say all that it must."""
+        request = self.request
+        if not self.has_output:
+            return request
+        if not isinstance(request, ChatParams) or request.json_schema or request.must_call or request.prompt_token_ids:
+            return None
+        text = self._delivered["text"].getvalue()
+        has_call = bool(self._delivered["call"].getvalue())
+        max_tokens = request.sampling.max_tokens and request.sampling.max_tokens - self.n_tokens
+        if not text.strip() or has_call or (max_tokens is not None and max_tokens < 1):
+            return None
+        *messages, last = request.messages
+        if request.raw or request.has_prefill:
+            messages.append(copy_with(last, {"content": last.content + text}))
+        else:
+            messages += (last, self.reply)
+        sampling = copy_with(request.sampling, {"max_tokens": max_tokens})
+        return copy_with(request, {"messages": tuple(messages), "sampling": sampling, "report_prompt": None})
+
+    def continue_from_text(self) -> None:
+        """Make `continuation` the request."""
+        continuation = self.continuation
+        assert continuation is not None, "the caller has found a replica for it"
+        self.request = continuation
+        self._earlier = _EarlierOutput(self.text, self.reply.reasoning or "", self._earlier.n_tokens + self.n_tokens)
+        self._delivered = {kind: StringIO(newline="") for kind in self._delivered}
+        self._tokens = []
+        self._n_counted_tokens = self._n_logprobs_to_drop = 0
+        self._prompt_usage = None
+        self.has_output = False
 
     def start_attempt(self, engine: str, nodes: Iterable[NodeFacts] = ()) -> GenerationParams:
         """Start a new attempt on `engine`, and return the parameters to send to it.
@@ -143,11 +189,25 @@ class ResponseTracker:
         return chunk
 
     def finish(self, frame: Finish, now: float) -> Finish:
-        """Return the terminal frame. If a resumed request succeeded, make its usage cover all attempts.
+        """Return the terminal frame. If an interrupted request succeeded, make its usage cover all attempts.
 
         Raises BadStateError if the last attempt ended before it had replayed all that the client has.
         """
-        self.generated_text = frame.generated_text
+        frame = self._finish_resumed(frame, now)
+        if not self._earlier.text:
+            self.generated_text = frame.generated_text
+            return frame
+        prompt_tokens = max(0, frame.usage.prompt_tokens - self._earlier.n_tokens)
+        totals = {
+            "prompt_tokens": prompt_tokens,
+            "cached_tokens": min(frame.usage.cached_tokens, prompt_tokens),
+            "tokens": self._earlier.n_tokens + frame.usage.tokens,
+            "first_token_seconds": self._first_token_seconds,
+            "seconds": now - self._started_at,
+        }
+        return copy_with(frame, {"usage": copy_with(frame.usage, totals)})
+
+    def _finish_resumed(self, frame: Finish, now: float) -> Finish:
         if not self._is_resumed or frame.reason not in {"stop", "length"}:
             return frame
         # The replay advances the position of each buffer of delivered text. A complete replay leaves nothing to read.
@@ -180,6 +240,8 @@ class ResponseTracker:
     def _add_text(self, chunk: TokenChunk, now: float) -> TokenChunk | None:
         """Add a chunk's tokens to the checkpoint, and return the part of it that is new to the client, if any."""
         self._tokens += chunk.generated
+        if chunk.text and not self._tokens:
+            self._n_counted_tokens = chunk.total_tokens
         self._n_logprobs_to_drop += len(chunk.logprobs)
         if self._first_token_seconds is None:
             self._first_token_seconds = now - self._started_at

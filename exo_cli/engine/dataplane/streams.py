@@ -66,7 +66,7 @@ def merge_chunks(previous: Frame | None, chunk: TokenChunk, sequence: int) -> To
     text = previous.text + chunk.text
     logprobs = previous.logprobs + chunk.logprobs
     generated = previous.generated + chunk.generated
-    return copy_with(previous, {"text": text, "logprobs": logprobs, "generated": generated, "sequence": sequence})
+    return copy_with(chunk, {"text": text, "logprobs": logprobs, "generated": generated, "sequence": sequence})
 
 
 def estimate_frame_bytes(frame: Frame) -> int:
@@ -178,6 +178,7 @@ class Stream:
             kind=kind,
             logprobs=logprobs,
             generated=generated,
+            total_tokens=0 if generated else self.tokens,
         )
         is_reader_behind = len(self._frames) > COALESCE_THRESHOLD_FRAMES
         is_merged = is_reader_behind and self._try_merge_into_last_frame(chunk)

@@ -87,6 +87,10 @@ class GroupLostError(EngineError):
         super().__init__(message, "group_lost", cause=cause, signal=signal, is_network_error=is_network_error)
 
 
+class HostedServerError(GroupLostError):
+    """A hosted server has ended or cannot start. Its last lines explain that, and a traceback would bury them."""
+
+
 class NonFiniteLogitsError(EngineError):
     """The model produced NaN or infinite logits."""
 
@@ -147,7 +151,7 @@ class EngineResources:
         report_failure: Reports a fatal error at once, for a thread that is about to end a blocked process.
         has_reserved_gpu: Whether placement assumed that the engine runs on a GPU.
         n_gpu_timeouts: The instance's failures in a row, if macOS's GPU watchdog caused the last.
-        on_server_status: Tells the cluster how an adopted server runs the model. Any thread may call it.
+        on_server_status: Tells the cluster how a hosted or adopted server runs the model. Any thread may call it.
     """
 
     ring_key: Secret | None = None
@@ -344,7 +348,8 @@ class ReconnectableEngine(Protocol):
 Factory = Callable[[EngineConfig, str], Engine]
 
 ENGINES: Mapping[str, tuple[str, str]] = {
-    "adopted": ("exo_cli.engine.inference.adopted.engine", "AdoptedEngine"),
+    "adopted": ("exo_cli.engine.inference.hosted.engine", "HostedEngine"),
+    "hosted": ("exo_cli.engine.inference.hosted.engine", "HostedEngine"),
     "llamacpp": ("exo_cli.engine.inference.llamacpp.factory", "create_engine"),
     "mlx": ("exo_cli.engine.inference.mlx.engine", "MlxEngine"),
     "mlx-diffusion": ("exo_cli.engine.inference.mlx.diffusion.engine", "DiffusionEngine"),

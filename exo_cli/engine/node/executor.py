@@ -304,7 +304,7 @@ class ActionExecutor:
         match report:
             case StatusReport():
                 is_working = report.status.type in ("RunnerWarmingUp", "RunnerRunning")
-                process.is_busy = is_working and not process.local.instance.is_adopted
+                process.is_busy = is_working and not process.local.instance.is_foreign
                 self._share_cores()
                 await self._on_status(process, report.status)
             case Step():

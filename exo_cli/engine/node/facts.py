@@ -13,6 +13,8 @@ import trio
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.engines import engine_profile
+from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.core.hosting import HostedServer
 from exo_cli.engine.core.instance import Shard
 from exo_cli.engine.core.runners import PRE_LOAD_STATUSES
 from exo_cli.engine.core.state import State
@@ -21,6 +23,7 @@ from exo_cli.engine.net.interfaces import list_endpoints
 from exo_cli.engine.node.bootstrap import has_dynamic_address, select_log
 from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.runner.speed_probe import SpeedProbe
+from exo_cli.engine.store.hosted_servers import describe_servers
 from exo_cli.engine.store.locations import free_download_bytes, model_locations
 from exo_cli.engine.system.gpu.device_inventory import discover_devices
 from exo_cli.engine.system.hardware import probe_node
@@ -59,6 +62,7 @@ class FactsProbe:
         self.is_on_demand = options.on_demand
         self._stopping = stopping
         self.had_clean_stop = False
+        self._servers: tuple[HostedServer, ...] = ()
         self._started_at_ms = time.time_ns() // 1_000_000
         self.speed_probe = SpeedProbe(paths, options.cpu_dtype, self._llama_server)
 
@@ -81,6 +85,9 @@ class FactsProbe:
         )
         facts = await trio.to_thread.run_sync(probe_hardware)
         updates: dict[str, object] = {"endpoints": await self.list_endpoints(address)}
+        with suppress(ExoError):  # While the file is invalid, its last servers stay. A placement reports the error.
+            self._servers = await trio.to_thread.run_sync(describe_servers, self._paths.servers_file)
+        updates["servers"] = self._servers
         updates["had_clean_stop"] = self.had_clean_stop
         updates["started_at_ms"] = self._started_at_ms
         with suppress(OSError):

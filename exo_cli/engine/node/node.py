@@ -443,6 +443,9 @@ class Node:
         self._facts_probe.is_on_demand = False
         if not only_in_log:
             self._lifetime.is_on_demand = False
+        await self.report_facts()
+
+    async def report_facts(self) -> None:
         await self._facts_reporter.report()
 
     async def wait_until_quiet(self) -> None:

@@ -13,8 +13,7 @@ from exo_cli.engine.core.scheduler.planner import LocalRunner
 from exo_cli.engine.node.conditions import ConditionBoard
 from exo_cli.engine.node.contracts import RunnerHandle
 from exo_cli.engine.runner.stall_detector import SAMPLE_SECONDS, UNREACHABLE_SECONDS, Stall, StallDetector
-from exo_cli.engine.runner.watchdog import read_stall_override
-from exo_cli.engine.system.process_activity import ProcessSampler
+from exo_cli.engine.system.process_activity import ProcessSampler, read_stall_override
 
 _FOLLOWER_DELAY_SECONDS = 2 * SAMPLE_SECONDS
 """Both ends see a dead connection. Rank 0 gets a head start, so that one fault is one condition."""
@@ -71,7 +70,7 @@ class StallMonitor:
         """Create the sampler and the stall detector for a new runner process."""
         uses_gpu = bool(runner.shard.devices) or any(device.runs_mlx for device in self._replica.facts.devices)
         is_builtin_engine = engine_name(runner.instance.engine) in ENGINES  # A plugin might compute anywhere.
-        computes_on_cpu = is_builtin_engine and not uses_gpu and not runner.instance.is_adopted
+        computes_on_cpu = is_builtin_engine and not uses_gpu and not runner.instance.is_foreign
         detector = StallDetector(is_split=runner.shard.world_size > 1, computes_on_cpu=computes_on_cpu)
         return _WatchedRunner(ProcessSampler(pid), detector)
 

@@ -29,6 +29,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import instance_items, runner_items
 from exo_cli.engine.core.scheduler.model_specs import find_replica_for_request
 from exo_cli.engine.core.scheduler.request_routing import runs_model
+from exo_cli.engine.core.scheduler.server_choice import list_servers
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.store.catalogue import is_model_alias, list_model_ids, resolve_short_name
@@ -108,7 +109,7 @@ async def expand_alias(node: ModelHost, name: str) -> str:
         return name
     placed = {instance.served_card.model_id for instance in desired_instances(node.state)}
     needs_no_expansion = not name or name in placed or name in node.state.instances or _is_catalog_name(name)
-    if needs_no_expansion:
+    if needs_no_expansion or list_servers(node.state, [name]):
         return name
     stored = set[str]()
     with suppress(OSError):  # An unreadable model directory must not keep the user from managing instances.

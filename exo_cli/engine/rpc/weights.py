@@ -135,7 +135,7 @@ async def fetch_adopted_digests(node: RpcContext, replicas: list[Instance], *, m
     asked_node_ids = set[str]()
     for instance in replicas:
         server = instance.model_card.server
-        if not server or server.kind != "ollama" or server.node_id in asked_node_ids:
+        if not server or not server.node_id or server.kind != "ollama" or server.node_id in asked_node_ids:
             continue
         with suppress(ExoError, OSError), trio.move_on_after(PEER_TIMEOUT_SECONDS / len(replicas)):
             if server.node_id == node.node_id:

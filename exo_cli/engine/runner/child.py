@@ -50,6 +50,7 @@ from exo_cli.engine.inference import (
     EngineConfig,
     EngineError,
     GroupLostError,
+    HostedServerError,
     OperationCancelledError,
     ParentEngine,
     PrecompilingEngine,
@@ -133,10 +134,7 @@ class RunnerLoop:
                 pass
             self._shut_down()
         except Exception as error:
-            if isinstance(error, GroupLostError):  # It arises during requests, whose content must stay out of the log.
-                oneshot.print_redacted_traceback(error)
-            else:
-                traceback.print_exc()
+            _log_fatal_error(error)
             self._report_failure(error)
             return 1
         return 0
@@ -422,6 +420,15 @@ class RunnerLoop:
                 idle_prefilled_tokens=worker.idle_prefiller.prefilled_tokens if worker else 0,
             )
         )
+
+
+def _log_fatal_error(error: Exception) -> None:
+    if isinstance(error, HostedServerError):
+        return
+    if isinstance(error, GroupLostError):  # It arises during requests, whose content must stay out of the log.
+        oneshot.print_redacted_traceback(error)
+    else:
+        traceback.print_exception(error)
 
 
 def _preload_engine(name: str) -> None:

@@ -17,6 +17,7 @@ _DEFECT_BY_PERMANENT_CODE = {
     "no_backend": Defect.NO_BACKEND,
     "no_engine": Defect.NO_BACKEND,
     "foreign_code": Defect.REMOTE_CODE,
+    "bad_server": Defect.BAD_SERVER,
 }
 """The codes of the engine errors that a retry would repeat."""
 _RESOURCE_ERROR = re.compile(r"malloc\]|out of memory|Failed to open|Unable to read|\(os error")

@@ -17,7 +17,7 @@ import trio
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.system.filesystem.files import atomic_write, read_json
 from exo_cli.engine.system.home.paths import SOCKETS_VARIABLE, Paths
-from exo_cli.engine.system.machine.cpu_threads import default_thread_count
+from exo_cli.engine.system.machine.cpu_threads import THREAD_VARIABLES, default_thread_count
 from exo_cli.engine.system.machine.resources import usable_cpu_count
 from exo_cli.engine.system.node_options import (
     MAX_MEMORY_ENV,
@@ -32,7 +32,6 @@ from exo_cli.engine.system.software.llama_server import LLAMA_SERVER_ENV
 
 # -P keeps the working directory off the child's import path.
 RUNNER_ARGV = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child")
-_THREAD_VARIABLES = ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
 _STANDBY_RUNNER_ID = "standby"
 """What marks a standby runner and its children in the process table, since it starts before it has an ID."""
 
@@ -54,7 +53,7 @@ def runner_environment(options: NodeOptions, paths: Paths) -> dict[str, str]:
 def build_environment(variables: Mapping[str, str], threads: int, build: str | None) -> dict[str, str]:
     """Return a runner's whole environment but for its ID: this process's, and `variables` on top."""
     # BLAS threads busy-wait, so the assigned count overrides the environment.
-    thread_counts = dict.fromkeys(_THREAD_VARIABLES, str(threads))
+    thread_counts = dict.fromkeys(THREAD_VARIABLES, str(threads))
     return {**os.environ, **variables, **thread_counts, BUILD_VARIABLE: build or ""}
 
 

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING
 import trio
 from pydantic import ValidationError
 
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.errors import BadDataError, ExitCode, FailedError
 from exo_cli.engine.core.failure_causes import Defect, FailureCause
 from exo_cli.engine.core.hints import Hint
@@ -47,8 +48,10 @@ from exo_cli.engine.runner.protocol import (
     Stop,
     encode_command,
 )
+from exo_cli.engine.runner.server_exit import read_free_vram_bytes, wait_for_server
 from exo_cli.engine.runner.watchdog import Liveness, StallTimeouts, Watchdog
 from exo_cli.engine.system.filesystem.log_files import RotatingFile
+from exo_cli.engine.system.runner_processes import HOME_ID_ENV
 from exo_cli.engine.system.software.build import Package
 from exo_cli.engine.system.software.installation import backend_install_command
 
@@ -222,8 +225,13 @@ class ProcessHost:
             status = RunnerFailed(error_message=reason, defect=Defect.PACKAGE_CHANGED, is_permanent=True)
             await on_report(StatusReport(status=status))
             return
+        shard = assign.instance.shards[0]
+        hosts_server = engine_profile(assign.instance.engine).memory == "budget"
+        free_vram_bytes = await trio.to_thread.run_sync(read_free_vram_bytes, shard) if hosts_server else 0
         try:
-            process = await self._spawn(assign)
+            process = await self._spawn(
+                assign, may_use_standby=not hosts_server
+            )  # A standby is not marked with its ID.
         except OSError as error:
             reason = f"cannot start {self._command[0]}: {error.strerror or error}"
             cause = classify_native_error(reason).cause or FailureCause.ENGINE_ERROR
@@ -234,15 +242,19 @@ class ProcessHost:
         log = RotatingFile(log_path(self._log_dir, assign.runner_id), LOG_FILE_BYTES)
         runner = RunnerSupervisor(process, log, self._shutdown_timeouts, Watchdog(self._stall_timeouts))
         await runner.supervise(assign, on_start, on_report)
+        if hosts_server:
+            variables = await trio.to_thread.run_sync(self._environment)
+            await trio.to_thread.run_sync(wait_for_server, variables.get(HOME_ID_ENV, ""), shard, free_vram_bytes)
         with closing(log):
             final_status = await runner.final_status(assign.runner_id)
         await on_report(StatusReport(status=final_status))
 
-    async def _spawn(self, assign: Assign) -> trio.Process:
+    async def _spawn(self, assign: Assign, *, may_use_standby: bool) -> trio.Process:
         variables = await trio.to_thread.run_sync(self._environment, abandon_on_cancel=True)
         environment = build_environment(variables, assign.threads, self._package.build if self._package else None)
         engine, _, _argument = assign.instance.engine.partition(":")
-        if self._standby and (process := await self._standby.take(Launch(engine, self._command, environment))):
+        standby = self._standby if may_use_standby else None
+        if standby and (process := await standby.take(Launch(engine, self._command, environment))):
             return process
         return await open_runner(self._command, environment, assign.runner_id)
 

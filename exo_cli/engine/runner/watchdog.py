@@ -26,8 +26,8 @@ from exo_cli.engine.runner.protocol import (
     Transferred,
     Warmup,
 )
+from exo_cli.engine.system.process_activity import read_stall_override
 
-STALL_VARIABLE = "EXO_STALL_SECONDS"
 # For each setup command: the status that completes it, the name of the phase, and its timeout.
 _SETUP_PHASES: dict[type[RunnerCommand], tuple[type[RunnerStatus], str, Callable[[StallTimeouts], float]]] = {
     Assign: (RunnerIdle, "starting", lambda timeouts: timeouts.starting),
@@ -60,15 +60,6 @@ class StallTimeouts:
         if not seconds:
             return cls()
         return cls(**dict.fromkeys(cls.__slots__, seconds))
-
-
-def read_stall_override(environ: Mapping[str, str] = os.environ) -> float | None:
-    """Return EXO_STALL_SECONDS if it is a positive number."""
-    try:
-        seconds = float(environ.get(STALL_VARIABLE, ""))
-    except ValueError:
-        return None
-    return seconds if seconds > 0 else None
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,6 +28,7 @@ from exo_cli.engine.inference import (
     EngineOutput,
     GenerationResult,
     GroupLostError,
+    HostedServerError,
     ServerEngine,
     TextDelta,
 )
@@ -533,7 +534,8 @@ class Worker:
         error: Exception | None = None
         if isinstance(outcome, Exception):
             error = outcome
-            oneshot.print_redacted_traceback(error)
+            if not isinstance(error, HostedServerError):
+                oneshot.print_redacted_traceback(error)
             if not isinstance(error, GroupLostError):  # A later crash quotes the traceback as its last output.
                 sys.stderr.write("the runner handled this error and continued\n")
             code = error.code if isinstance(error, EngineError) else DEFAULT_ERROR_CODE

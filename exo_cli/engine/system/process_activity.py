@@ -1,6 +1,7 @@
 """What a process and its descendants do, seen from outside: CPU time, disk I/O, suspension, and what they wait for."""
 
 import mmap
+import os
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
@@ -13,6 +14,7 @@ import psutil
 
 from exo_cli.engine.system.machine.resources import ROOT, is_frozen
 
+STALL_VARIABLE = "EXO_STALL_SECONDS"
 _STOPPED_STATUSES = frozenset({psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP})
 _POLL_SECONDS = 0.5
 _MAX_PROBE_SLOWDOWN = 10
@@ -20,6 +22,15 @@ _MIN_STARVED_WAIT_SECONDS = 0.05
 """A thread that polls or yields on a busy CPU is also queued most of the time, but each of its waits is short."""
 _RSS_FIELD = 21
 """In a thread's `stat`, counted from its state."""
+
+
+def read_stall_override(environ: Mapping[str, str] = os.environ) -> float | None:
+    """Return EXO_STALL_SECONDS if it is a positive number."""
+    try:
+        seconds = float(environ.get(STALL_VARIABLE, ""))
+    except ValueError:
+        return None
+    return seconds if seconds > 0 else None
 
 
 @dataclass(frozen=True, slots=True)

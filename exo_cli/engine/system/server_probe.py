@@ -10,13 +10,15 @@ from urllib.parse import urlencode
 from exo_cli.engine.core.adoption import MAX_SLOTS, Feature, ServerKind
 from exo_cli.engine.core.ids import derive_id
 from exo_cli.engine.system.home.paths import Paths, ensure_private_dir
-from exo_cli.engine.system.remote_server import RemoteServer, StatusError
+from exo_cli.engine.system.remote_server import MAX_REPLY_BYTES, RemoteServer, StatusError
 
 OLLAMA_NO_TRUNCATION = {"truncate": False, "shift": False}
 """Without these, Ollama drops part of a long conversation in silence. Its OpenAI route does not take them."""
+CONTINUATION_OPTIONS = {"continue_final_message": True, "add_generation_prompt": False}
 _MIN_OLLAMA_VERSION = (0, 13)
 _VLLM_SLOTS = 16
 _PROBE_TOKENS = 8
+_PROBE_PREFILL = "Well, let me see"
 _PROBE_TOOL = {"name": "probe", "description": "Do nothing.", "parameters": {"type": "object", "properties": {}}}
 _REASONING_MARKUP = re.compile(r"think[>\]]|_thinking|reasoning[_ ](?:content|effort|steps)|<\|channel", re.IGNORECASE)
 _KINDS_BY_OWNER: dict[str, ServerKind] = {"llamacpp": "llama-server", "vllm": "vllm", "sglang": "vllm"}
@@ -123,7 +125,21 @@ def run_model(server: RemoteServer) -> RemoteServer:
         if server.variant == "llama-swap":  # It may run any server.
             with suppress(StatusError):
                 server = _read_properties(server).amend(kind="llama-server")
-        return server.amend(is_loaded=True)
+        continues = server.kind == "vllm" or (server.kind == "llama-server" and _continues_replies(server))
+        return server.amend(is_loaded=True, continues=continues or None)
+
+
+def _continues_replies(server: RemoteServer) -> bool:
+    """Return whether llama-server continues a final reply without repeating it. That varies by build and option."""
+    messages = [{"role": "user", "content": "Hello"}, {"role": "assistant", "content": _PROBE_PREFILL}]
+    body: dict[str, Any] = {"model": server.model, "messages": messages, **CONTINUATION_OPTIONS}
+    body["chat_template_kwargs"] = {"enable_thinking": False}
+    with suppress(StatusError):
+        if not server.call("/apply-template", body).get("prompt", "").endswith(_PROBE_PREFILL):
+            return False
+        with server.request("/v1/chat/completions", body | {"max_tokens": 1, "stream": True}) as response:
+            return _PROBE_PREFILL.encode() not in response.read(MAX_REPLY_BYTES)
+    return False
 
 
 @contextmanager

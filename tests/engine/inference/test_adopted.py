@@ -11,9 +11,9 @@ from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult, GroupLostError, TextDelta
-from exo_cli.engine.inference.adopted import engine as engine_module
-from exo_cli.engine.inference.adopted.request import build_request
 from exo_cli.engine.inference.health_check import is_suspect
+from exo_cli.engine.inference.hosted import engine as engine_module
+from exo_cli.engine.inference.hosted.request import build_request
 from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.remote_server import RemoteServer
 from exo_cli.engine.system.server_probe import identify_server, poll_model, run_model, take_turn
@@ -41,7 +41,7 @@ def create_engine(tmp_path, monkeypatch):
     def create(record):
         record.save(find_paths())
         instance = make_instance().model_copy(update={"engine": record.engine, "context_tokens": record.context_tokens})
-        engine = engine_module.AdoptedEngine(EngineConfig(instance, instance.shards[0], 1, "auto", tmp_path), "")
+        engine = engine_module.HostedEngine(EngineConfig(instance, instance.shards[0], 1, "auto", tmp_path), "")
         stack.callback(engine.close)
         return engine
 
@@ -72,7 +72,7 @@ def test_text_reasoning_usage_and_ignored_options_after_a_busy_moment(engine, se
     *deltas, result = generate(engine, sampling=Sampling(top_k=3, repetition_context=9), think=False)
     assert deltas == [TextDelta("hm?", 1, "reasoning"), TextDelta("from ", 1), TextDelta("afar", 1)]
     assert (result.reason, result.usage.prompt_tokens, result.usage.tokens) == ("stop", 7, 3)
-    assert result.usage.warning == "a model adopted from vllm ignores repetition_context"
+    assert result.usage.warning == "a model served by vllm ignores repetition_context"
     sent = {"top_k": 3, "seed": result.seed, "chat_template_kwargs": {"enable_thinking": False, "thinking": False}}
     assert server.body | sent == server.body
 
@@ -204,7 +204,7 @@ def test_server_that_returns_changed_stays_unavailable(create_engine, server, ch
 
 @pytest.mark.parametrize(
     "params",
-    [{"raw": True}, {"top_logprobs": 0}, {"tools": (Tool(name="f"),), "tool_choice": "f"}, {"benchmark": True}],
+    [{"raw": True, "suffix": "x"}, {"top_logprobs": 0}, {"tools": (Tool(name="f"),), "tool_choice": "f"}],
 )
 def test_what_ollama_cannot_do_is_refused(params):
     with pytest.raises(EngineError, match="does not support"):

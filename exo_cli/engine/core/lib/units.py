@@ -1,6 +1,7 @@
 """Parsing and formatting of durations, byte sizes and logit biases."""
 
 import re
+from typing import Any
 
 _SECONDS_PER_UNIT = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 
@@ -23,6 +24,12 @@ def parse_bytes(text: str) -> int | None:
     base = 1024 if binary_marker else 1000
     exponent = ("", "k", "M", "G", "T").index(prefix)
     return int(float(number) * base**exponent) or None
+
+
+def parse_token_count(value: Any) -> Any:
+    """Convert a text such as `8192` or `32k` to a number. Return any other value unchanged."""
+    match = re.fullmatch(r"([0-9]{1,9})([kK]?)", str(value))
+    return int(match[1]) * (1024 if match[2] else 1) if match else value
 
 
 def format_duration(seconds: int) -> str:

@@ -52,6 +52,8 @@ def list_usable_gpus(engine: str, node: NodeFacts) -> list[Device]:
     profile = engine_profile(engine, [node])
     if profile.memory == "offload":
         return [device for device in node.devices if device.llamacpp_name]
+    if profile.memory == "budget":  # Its budget on a GPU that shares the RAM is that of the RAM.
+        return [device for device in node.devices if not device.shares_ram]
     if profile.backends:
         return [device for device in node.devices if device.runs_mlx]
     return [device for device in node.devices if device.backend in profile.devices]
@@ -81,7 +83,7 @@ def default_device(engine: str, node: NodeFacts) -> Device | None:
     known to hold the shard.
     """
     memory_model = engine_profile(engine, [node]).memory
-    if memory_model == "none":
+    if memory_model in {"budget", "none"}:
         return None
     gpus = list_usable_gpus(engine, node)
     if memory_model == "offload":

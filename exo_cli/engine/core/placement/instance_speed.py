@@ -23,7 +23,7 @@ _MIN_LONG_ANSWER_TOKENS = 128
 def create_speed_model(state: State, instance: Instance) -> SpeedModel:
     """Return the speed model of an instance's model and options."""
     card = instance.model_card
-    if instance.is_adopted:  # Its size is unknown. Observed requests scale the prediction, so any size will do.
+    if instance.is_foreign:  # Its size is unknown. Observed requests scale the prediction, so any size will do.
         card = copy_with(card, {"storage_bytes": 1 << 30})
     command = PlaceInstance(model_card=card, engine=instance.engine)
     options = option_values(instance, InstanceOptions) | {"draft": instance.effective_draft}

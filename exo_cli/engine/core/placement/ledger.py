@@ -20,7 +20,7 @@ from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.apportionment import water_fill
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.memory_limits import MemoryLimit
-from exo_cli.engine.core.placement.engines import default_device, is_offloaded
+from exo_cli.engine.core.placement.engines import default_device, is_offloaded, list_usable_gpus
 from exo_cli.engine.core.placement.memory import shard_bytes
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
@@ -177,6 +177,8 @@ class Ledger:
         facts = self._facts[node_id]
         if card is not None and is_offloaded(engine, card):  # llama.cpp can spread a shard over all of them.
             return [RAM, *(device.device_id for device in facts.devices if device.llamacpp_name)]
+        if engine_profile(engine).memory == "budget":
+            return [RAM, *(device.device_id for device in list_usable_gpus(engine, facts))]
         if (device := default_device(engine, facts)) is None:
             return [RAM]
         return [device.device_id, RAM] if device.shares_ram else [device.device_id]
@@ -185,10 +187,11 @@ class Ledger:
         """Return a node's budget for one shard of an engine, over the pools that `list_pools` names."""
         accounts = self._get_accounts(node_id)
         pools = self.list_pools(node_id, engine, card)
-        is_spread_over_pools = card is not None and is_offloaded(engine, card)
+        has_budget = engine_profile(engine).memory == "budget"
+        is_spread_over_pools = has_budget or (card is not None and is_offloaded(engine, card))
         if not is_spread_over_pools:  # The whole shard counts in each pool, so the tightest one decides.
             return min((accounts[pool].memory for pool in pools), key=lambda memory: memory.usable_bytes)
-        # llama.cpp spreads a shard over its pools, so they add up. A GPU that shares the RAM adds nothing to it.
+        # The shard is spread over its pools, so they add up. A GPU that shares the RAM adds nothing to it.
         distinct_pools = [pool for pool in pools if pool == RAM or not self._shares_ram(node_id, pool)]
         parts = [accounts[pool].memory for pool in distinct_pools]
         total = NodeMemory(

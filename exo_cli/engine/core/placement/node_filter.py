@@ -3,9 +3,9 @@
 from collections.abc import Collection, Sequence
 
 from exo_cli.engine.core.diagnostics import RESTART_HOST
-from exo_cli.engine.core.engines import ENGINES, engine_name, engine_profile
+from exo_cli.engine.core.engines import ENGINES, engine_name, engine_profile, find_server
 from exo_cli.engine.core.errors import ExitCode, Rejection
-from exo_cli.engine.core.hints import Hint, fill_hint
+from exo_cli.engine.core.hints import Hint, fill_hint, quote
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
 from exo_cli.engine.core.placement.connectivity import NodeSet, format_broken_link_suffix
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
@@ -24,6 +24,7 @@ def filter_nodes(state: State, command: PlaceInstance) -> NodeSet | Rejection:
         _find_cordoned,
         _find_untrusting,
         _find_without_engine,
+        _find_without_budget,
         _find_without_server,
     ):
         found = find_unsuitable(state, command, node_ids)
@@ -82,9 +83,22 @@ def _find_without_engine(state: State, command: PlaceInstance, node_ids: NodeSet
     return lacking, reject_infeasible(f"{who_lacks} a backend for the {command.engine} engine", install_hint("cpu"))
 
 
+def _find_without_budget(state: State, command: PlaceInstance, node_ids: NodeSet) -> _Unsuitable:
+    if engine_profile(command.engine).memory != "budget":
+        return None
+    model_id = command.model_card.model_id
+    others = [each for each in node_ids if not find_server(command.engine, model_id, state.nodes[each].facts)]
+    if not others:
+        return None
+    reason = f"servers.toml on {state.name_of(others[0])} does not declare {command.engine} as {model_id}"
+    return others, reject_infeasible(reason, f"exo place {quote(model_id)} --engine auto")
+
+
 def _find_without_server(_state: State, command: PlaceInstance, node_ids: NodeSet) -> _Unsuitable:
     server = command.model_card.server
-    if server is None or not (others := [node_id for node_id in node_ids if node_id != server.node_id]):
+    if server is None or server.node_id is None:
+        return None
+    if not (others := [node_id for node_id in node_ids if node_id != server.node_id]):
         return None
     reason = f"only node {server.node_id} has adopted {command.model_card.model_id}"
     return others, reject_infeasible(reason, Hint("exo adopt URL", "on another machine"))

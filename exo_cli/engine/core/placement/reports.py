@@ -207,7 +207,7 @@ def _build_node_fits(state: State, ledger: Ledger, instance: Instance, others: I
 
 
 def _build_pool_fits(state: State, ledger: Ledger, instance: Instance, shard: Shard) -> Iterator[PoolFit]:
-    """Yield a shard's memory and layers on each of its GPUs, in layer order, and then in RAM if llama.cpp runs it."""
+    """Yield a shard's memory and layers on each of its GPUs, in layer order, and then in RAM if it may span both."""
     devices = state.nodes[shard.node_id].facts.devices
     cpu_layers, *layers_by_gpu = shard.split_layers_by_device()
     layout = instance.model_card.gguf_layout
@@ -227,7 +227,7 @@ def _build_pool_fits(state: State, ledger: Ledger, instance: Instance, shard: Sh
             n_expert_layers=len(experts_on_gpus.intersection(layers)),
             expert_cache_bytes=shard.offload.expert_cache_bytes if shard.offload else 0,
         )
-    if shard.offload is not None:
+    if shard.offload is not None or instance.is_foreign:
         bytes_by_pool = ledger.list_charges(ledger.read_claim(instance, shard))
         yield PoolFit(
             device_id=None,

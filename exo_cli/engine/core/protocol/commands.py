@@ -14,8 +14,16 @@ from exo_cli.engine.core.engines import MLX
 from exo_cli.engine.core.events import By, DownloadProgress, NodeCordoned, NodeUncordoned, PlacementRestored
 from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.ids import Identifier, ModelName
-from exo_cli.engine.core.instance import Draft, RequestedStrategy, ResolvedOptions, Shard, TunableOptions, Tuning
-from exo_cli.engine.core.lib.frozen import FrozenModel, stored_as
+from exo_cli.engine.core.instance import (
+    Draft,
+    EngineChoice,
+    RequestedStrategy,
+    ResolvedOptions,
+    Shard,
+    TunableOptions,
+    Tuning,
+)
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, stored_as
 from exo_cli.engine.core.model_spec import ModelSpec, OptionKey
 from exo_cli.engine.core.placement_options import PlacementOptions
 from exo_cli.engine.core.runners import RunnerStatus
@@ -118,7 +126,7 @@ class SetKeepAlive(FrozenModel):
 
 
 class ReconfigureInstance(FrozenModel):
-    """Replace a placement's instance by one with other options, and with the nodes and split of any `shards`.
+    """Replace a placement's instance by one with other options, the nodes and split of any `shards`, and any `choice`.
 
     Without `options`, end a trial: the placement gets back what it had before.
     """
@@ -127,6 +135,7 @@ class ReconfigureInstance(FrozenModel):
     instance_id: Identifier
     options: TunableOptions | None = None
     shards: tuple[Shard, ...] = ()
+    choice: EngineChoice | None = Field(default=None, exclude_if=is_none)
     is_trial: bool = False
 
 

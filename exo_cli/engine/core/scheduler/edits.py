@@ -83,7 +83,8 @@ def _edit_specs(specs: Sequence[ModelSpec], own: ModelSpec, *, adds_replica: boo
     """
     if not specs:
         return [_edit_spec(own, own)], 0
-    edited = [_edit_spec(spec, own) for spec in specs]
+    keeps_engines = not adds_replica and len({spec.engine for spec in specs}) > 1  # `own` has only the first one's.
+    edited = [_edit_spec(spec, own, keeps_engine=keeps_engines) for spec in specs]
     unchanged = [position for position, spec in enumerate(specs) if has_same_specs([spec], [edited[position]])]
     if adds_replica and not unchanged:
         return [*specs, copy_with(edited[0], {"replicas": 1})], len(specs)
@@ -96,7 +97,7 @@ def _edit_specs(specs: Sequence[ModelSpec], own: ModelSpec, *, adds_replica: boo
     return edited, next(iter(unchanged), 0)
 
 
-def _edit_spec(spec: ModelSpec, own: ModelSpec) -> ModelSpec:
+def _edit_spec(spec: ModelSpec, own: ModelSpec, *, keeps_engine: bool = False) -> ModelSpec:
     """Return a spec with the options that `own` states, and with its files unless they are sized for another engine."""
     reset_keys = list_reset_keys(own.stated)
     if own.pin and "pin" in own.stated and "keep_alive_seconds" not in {*spec.stated, *own.stated}:
@@ -105,7 +106,8 @@ def _edit_spec(spec: ModelSpec, own: ModelSpec) -> ModelSpec:
     values |= {key: getattr(own, key) for key in own.stated}
     if "nodes" in own.stated:
         values["node_names"] = own.node_names
-    if "engine" not in spec.stated or spec.engine == own.engine or "engine" in own.stated:
+    keeps_engine = keeps_engine or "engine" in spec.stated
+    if not keeps_engine or spec.engine == own.engine or "engine" in own.stated:
         values |= {"engine": own.engine, "model_card": own.model_card, "adapter": own.adapter}
     if "nodes" in own.stated and not own.nodes:  # An empty list allows any node again.
         reset_keys.add("nodes")

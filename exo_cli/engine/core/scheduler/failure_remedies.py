@@ -48,6 +48,7 @@ _HINTS_BY_DEFECT: Final[Mapping[Defect | None, tuple[str, ...]]] = {
         Hint("exo engine install", "on {host}, then restart the node; if that is not enough, add --release latest"),
     ),
     Defect.NO_BACKEND: (Hint("exo doctor", f"run this on {{host}}; {_THEN_RETRY}"),),
+    Defect.BAD_SERVER: (Hint("exo runners logs {runner_id}", f"fix servers.toml on {{host}}, then run {_RESTART}"),),
     Defect.PACKAGE_CHANGED: ("exo node restart {node_id}",),
     Defect.REMOTE_CODE: (Hint(f"{RESTART_HOST} {TRUST_REMOTE_CODE_FLAG}", f"run this on {{host}}, then {_RESTART}"),),
 }

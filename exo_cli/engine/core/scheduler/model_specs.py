@@ -172,7 +172,7 @@ def suits_request(state: State, instance: Instance, wishes: Mapping[str, object]
     spec = view.spec if view and view.is_declared else None
     if instance.is_adopted or is_broken(state, instance):
         return instance.is_adopted
-    if spec and not instance.placement.is_resized:
+    if instance.is_foreign or (spec and not instance.placement.is_resized):
         return True
     has_same_cache = instance.kv_bits == (wishes.get("kv_bits") or (spec and spec.kv_bits))
     return has_same_cache and bool(wishes.get("context_tokens") or instance.has_default_context)

@@ -328,7 +328,7 @@ def _list_exhausted_pools(state: State, instance: Instance, shard: Shard, status
 
     Pools in which the instance has reserved nothing are left out.
     """
-    if status.cause not in MEMORY_CAUSES:
+    if status.cause not in MEMORY_CAUSES or instance.is_foreign:  # No plan can make another program's server smaller.
         return []
     message = status.error_message or ""
     pools = list[_Pool]()

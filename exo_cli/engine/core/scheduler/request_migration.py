@@ -4,6 +4,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from exo_cli.engine.core.adoption import find_unsupported_feature
 from exo_cli.engine.core.declaration import PendingReason
 from exo_cli.engine.core.desired_state import describe_pending, placement_status
 from exo_cli.engine.core.events import DeleteReason
@@ -11,8 +12,8 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.instance_json import instance_status
 from exo_cli.engine.core.runners import RunnerLoading
 from exo_cli.engine.core.scheduler.reverts import will_revert
-from exo_cli.engine.core.state import State
-from exo_cli.engine.core.tasks import MigrationCause
+from exo_cli.engine.core.state import State, is_serving
+from exo_cli.engine.core.tasks import ChatParams, GenerationParams, MigrationCause
 
 MAX_MIGRATIONS = 3
 """How often a request resumes in a row without getting any further."""
@@ -92,7 +93,7 @@ class MigrationPolicy:
 
     def start(self, state: State, instance: Instance) -> None:
         """Record that the request is being sent to `instance`."""
-        if self.cause == "runner_failed" and not self.instance.is_adopted:
+        if self.cause == "runner_failed" and not self.instance.is_foreign:
             self._has_retried_after_crash = True
         self.instance = instance
         self.cause = None
@@ -121,11 +122,19 @@ class MigrationPolicy:
             self._crashed_placement = self.instance.placement_id
 
     def decide(
-        self, state: State, now: float, suspects: Collection[str], *, min_context: int = 1, has_quorum: bool = True
+        self,
+        state: State,
+        now: float,
+        suspects: Collection[str],
+        *,
+        min_context: int = 1,
+        has_quorum: bool = True,
+        continuation: GenerationParams | None = None,
     ) -> Resume | Wait | Abort:
         """Return whether an interrupted request resumes, waits or fails.
 
         `suspects` are the nodes that have missed heartbeats, and `min_context` is the context that the request needs.
+        `continuation` is the request that another engine would get, if the output so far allows one.
         This also corrects `self.cause` if a runner's crash turns out to be the result of a lost node.
         """
         assert self._waiting_since is not None, "the request was interrupted"
@@ -136,10 +145,10 @@ class MigrationPolicy:
             return Abort(f"the request was interrupted {self._interruptions_in_a_row} times without progress")
         if now - max(self._load_step_times.values(), default=self._waiting_since) >= MAX_WAIT_SECONDS:
             return Abort(f"no instance became ready within {MAX_WAIT_SECONDS:g} s")
-        if self.instance.is_adopted:  # The request has no output, so it starts over once routing knows of the outage.
+        if self.instance.is_foreign:  # It has no tokens, so it is routed again once routing knows of the outage.
             if self._find_blocker(state, now, self.instance, suspects) == "interrupted":
                 return Wait(f"waiting for the status of {self.instance.instance_id}")
-            return Abort("an adopted model cannot resume a response", is_unplaced=True)
+            return Abort("no replica can continue a partial reply", is_unplaced=True)
         # When a node is lost, the runners on the instance's other nodes crash before the loss is detected.
         if self.cause == "runner_failed" and _read_incarnations(state, self.instance) != self._incarnations:
             self.cause = "node_lost"  # A changed incarnation means that a node has restarted or left.
@@ -149,6 +158,8 @@ class MigrationPolicy:
             candidates = self._list_candidates(state, now, suspects, min_context)
             if candidates:
                 decision = self._select_instances(candidates)
+            elif any(is_serving(state, each) for each in list_stand_ins(state, self.instance, continuation)):
+                decision = Abort("no replica can continue a partial reply", is_unplaced=True)
             else:
                 decision = self._wait_for_placement(state, min_context, waited_seconds)
         if isinstance(decision, Wait) and not has_quorum and waited_seconds >= QUORUM_WAIT_SECONDS:
@@ -269,6 +280,23 @@ class MigrationPolicy:
         max_lag_seconds = CRASH_REPORT_SECONDS if self.cause == "runner_failed" else SETTLE_SECONDS
         state_may_lag = now - self._last_error_at < max_lag_seconds
         return "interrupted" if has_runners_of_last_attempt and state_may_lag else ""
+
+
+def list_stand_ins(state: State, interrupted: Instance, continuation: GenerationParams | None) -> list[Instance]:
+    """Return the replicas that can continue an answer from its text.
+
+    exo's own engines resume from tokens, which is exact. Text is for a handover to or from another program's server.
+    """
+    if not isinstance(continuation, ChatParams):
+        return []
+    model_id = interrupted.served_card.model_id
+    stand_ins = list[Instance]()
+    for instance in state.instances.values():
+        server = instance.model_card.server
+        can_take_over = not find_unsupported_feature(server, continuation) if server else interrupted.is_foreign
+        if can_take_over and instance.served_card.model_id == model_id:
+            stand_ins.append(instance)
+    return stand_ins
 
 
 def is_deleted_by_user(state: State, instance_id: str, placement_id: str | None = None) -> bool:

@@ -101,7 +101,7 @@ class _ReplicaSpeeds:
         intact = [replica for replica in replicas if state.nodes.keys() >= {*replica.node_ids}]
         self._models = {replica.instance_id: create_speed_model(state, replica) for replica in intact}
         self._shards = {replica.instance_id: replica.shards for replica in intact}
-        self._native_ids = [replica.instance_id for replica in intact if not replica.is_adopted]
+        self._native_ids = [replica.instance_id for replica in intact if not replica.is_foreign]
         self.observed_ids = {
             key for key, model in self._models.items() if model.find_source(self._shards[key]) == "observed"
         }
@@ -120,7 +120,7 @@ class _ReplicaSpeeds:
             peer_ids = self.observed_ids.union(self._native_ids)
             if instance_id in self.observed_ids or not peer_ids:
                 return self._models[instance_id].estimate(self._shards[instance_id], request)
-            # An adopted server's hardware is unknown, so it counts as the fastest replica.
+            # Nothing predicts a server's speed, so it counts as the fastest replica.
             guess = _min_by_phase([self.estimate(key, request) for key in peer_ids])
         return RequestTime(guess.prefill_seconds, guess.decode_seconds / _EXPLORATION_BONUS)
 
@@ -247,8 +247,8 @@ class RoutingTable:
                 sources.append(_Source(replica, demand.prompt_tokens, local.queue_seconds + local.prefill_seconds))
         predictions = [self._add_transfer(state, local, sources, speeds, demand, now) for local in predictions]
 
-        # Nothing predicts how well an adopted server batches, so a job's queues follow the rows that each has finished.
-        follows_throughput = routing.is_background and any(replica.is_adopted for replica in replicas)
+        # Nothing predicts how well another server batches, so a job's queues follow the rows that each has finished.
+        follows_throughput = routing.is_background and any(replica.is_foreign for replica in replicas)
 
         def rank(prediction: ReplicaPrediction) -> tuple[bool, float, int]:
             max_running = _count_slots(by_id[prediction.instance_id])
@@ -364,7 +364,8 @@ class RoutingTable:
         prefill_seconds, lone_decode_seconds = speeds.estimate(instance_id, request)
 
         n_others_in_batch = min(n_ahead, n_slots - 1)
-        batch_slowdown = 1 + DENSE_POSITION_COST * n_others_in_batch
+        position_cost = 1.0 if replica.is_foreign else DENSE_POSITION_COST  # Its slots may only take turns.
+        batch_slowdown = 1 + position_cost * n_others_in_batch
         decode_seconds = lone_decode_seconds * batch_slowdown
 
         # Wait for a slot. The requests ahead end `n_slots` at a time, and are like this one but for its token limit.
@@ -402,7 +403,7 @@ def _list_prefixes(conversation: Conversation, tool_chars: int, hmac_key: bytes)
 
 
 def prefer_capable(state: State, replicas: Sequence[Instance], request: ChatParams) -> list[Instance]:
-    """Return the replicas that can answer a chat most fully. Only an adopted one refuses or ignores an option."""
+    """Return the replicas that can answer a chat most fully. Only another server refuses or ignores an option."""
 
     def rate_shortcomings(replica: Instance) -> tuple[bool, bool, bool]:
         server = replica.model_card.server

@@ -10,7 +10,7 @@ from exo_cli.engine.core.desired_state import desired_instances, placement_statu
 from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import PlacementAdopted, TuningSaved
-from exo_cli.engine.core.instance import Configuration, Instance, Shard, TunableOptions, Tuning
+from exo_cli.engine.core.instance import Configuration, EngineChoice, Instance, TunableOptions, Tuning
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
 from exo_cli.engine.core.placement.disk import downloaded_fraction
@@ -114,7 +114,7 @@ def estimate_profile(
 
 
 class Rival(NamedTuple):
-    """An instance as it would run on other nodes, and the most that they would have to download for it."""
+    """An instance as it would run on other nodes or another engine, and the most that it would download."""
 
     instance: Instance
     download_bytes: int
@@ -126,7 +126,7 @@ def list_rivals(state: State, instance: Instance) -> list[Rival]:
     They have its engine, files and context, and stay within what its owner declared.
     """
     spec = widen_spec(state, instance)
-    if spec.layers or not spec.reschedule or instance.placement.force or instance.overcommits:
+    if instance.is_foreign or spec.layers or not spec.reschedule or instance.placement.force or instance.overcommits:
         return []
     state = without_instances(state, [instance])
     node_ids = tuple(node_id for node_id in spec.nodes if node_id in state.nodes)
@@ -139,14 +139,14 @@ def list_rivals(state: State, instance: Instance) -> list[Rival]:
         return []
     plans = [plan for plan in rank_placements(state, command) if keeps_safeguards(plan, current)]
     others = (plan for plan in plans[:_N_RACED_PLACEMENTS] if {*plan.node_ids} != {*instance.node_ids})
-    return [_build_rival(state, instance, plan) for plan in others]
+    return [build_rival(state, instance, plan) for plan in others]
 
 
 def _restrict_to(command: PlaceInstance, node_ids: Sequence[str]) -> PlaceInstance:
     return copy_with(command, {"nodes": tuple(node_ids), "min_nodes": len(node_ids)})
 
 
-def _build_rival(state: State, instance: Instance, plan: Plan) -> Rival:
+def build_rival(state: State, instance: Instance, plan: Plan) -> Rival:
     """Return a plan's instance with any options that were saved for its nodes."""
     tuned, _ = apply_tuning(state, _restrict_to(plan.problem.command, plan.node_ids))
     saved_options = {key: getattr(tuned, key) for key in tuned.tuned_keys}
@@ -170,6 +170,8 @@ def order_tuned_keys(instance: Instance) -> list[str]:
 
 def list_trial_values(state: State, instance: Instance, key: str) -> list[object]:
     """Return the other values of an option that may be faster for an instance. None stands for the default."""
+    if instance.is_foreign:
+        return []
     listers_by_key = {
         "processor": _list_processors,
         "threads": _list_threads,
@@ -269,10 +271,14 @@ def drafts_new_text(instance: Instance) -> bool:
     return instance.effective_draft == "mtp" or isinstance(instance.draft, ModelCard)
 
 
-def has_configuration(instance: Instance, options: TunableOptions, shards: Sequence[Shard]) -> bool:
-    """Return whether an instance has these options, and the nodes and split of `shards`."""
-    own, other = ([(each.node_id, each.layers, each.share) for each in ranks] for ranks in (instance.shards, shards))
-    return TunableOptions.of(instance) == options and own == other
+def has_configuration(instance: Instance, wanted: Configuration) -> bool:
+    """Return whether an instance has the options, nodes, split and any engine of a configuration."""
+    own, other = ([(each.node_id, each.layers, each.share) for each in of.shards] for of in (instance, wanted))
+    return TunableOptions.of(instance) == wanted.options and own == other and not _changes_engine(instance, wanted)
+
+
+def _changes_engine(instance: Instance, wanted: Configuration) -> bool:
+    return wanted.choice is not None and wanted.choice.engine != instance.engine
 
 
 def plan_reconfiguration(state: State, command: ReconfigureInstance) -> Step | Rejection:
@@ -281,35 +287,46 @@ def plan_reconfiguration(state: State, command: ReconfigureInstance) -> Step | R
         return Rejection("not_found", f"instance {command.instance_id!a} not found", "exo runners", ExitCode.NOT_FOUND)
     if command.options is None:
         return _end_trial(state, instance)
+    wanted = Configuration(options=command.options, shards=command.shards or instance.shards, choice=command.choice)
     before_trial = None
     if command.is_trial:
         current = Configuration(options=TunableOptions.of(instance), shards=instance.shards)
         before_trial = instance.placement.before_trial or current
-    return _reconfigure(state, instance, command.options, command.shards or instance.shards, before_trial)
+        if before_trial.choice is None and _changes_engine(instance, wanted):
+            before_trial = copy_with(before_trial, {"choice": EngineChoice.of(instance)})
+    return _reconfigure(state, instance, wanted, before_trial)
 
 
 def _reconfigure(
-    state: State,
-    instance: Instance,
-    options: TunableOptions,
-    shards: Sequence[Shard],
-    before_trial: Configuration | None = None,
+    state: State, instance: Instance, wanted: Configuration, before_trial: Configuration | None = None
 ) -> Step | Rejection:
     placement = copy_with(instance.placement, {"is_trial": before_trial is not None, "before_trial": before_trial})
-    if has_configuration(instance, options, shards):
+    if has_configuration(instance, wanted):
         amendment = PlacementAdopted(instance_id=instance.instance_id, placement=placement)
         return () if placement == instance.placement else (amendment,)
-    if {shard.node_id for shard in shards} != {*instance.node_ids}:
+    if {shard.node_id for shard in wanted.shards} != {*instance.node_ids}:
         placement = copy_with(placement, {"original_shards": None})  # Or a long download would send it back there.
-    return replace_in_place(state, copy_with(instance, {**dict(options), "shards": shards, "placement": placement}))
+    changes = {**dict(wanted.options), "shards": wanted.shards}
+    if wanted.choice and _changes_engine(instance, wanted):
+        changes |= dict(wanted.choice)
+        learned = {
+            "default_context_tokens": wanted.choice.context_tokens,
+            "min_context_tokens": 0,
+            "original_shards": None,
+        }
+        placement = copy_with(placement, learned)
+    return replace_in_place(state, copy_with(instance, {**changes, "placement": placement}))
 
 
 def _end_trial(state: State, instance: Instance) -> Step | Rejection:
     """Give a replica what it had before its trial. If its former nodes cannot take it, restore only its options."""
     if (before := instance.placement.before_trial) is None:
         return ()
-    step = _reconfigure(state, instance, before.options, before.shards)
-    return _reconfigure(state, instance, before.options, instance.shards) if isinstance(step, Rejection) else step
+    step = _reconfigure(state, instance, before)
+    if not isinstance(step, Rejection):
+        return step
+    options = TunableOptions.of(instance) if _changes_engine(instance, before) else before.options
+    return _reconfigure(state, instance, Configuration(options=options, shards=instance.shards))
 
 
 def mark_replicas(state: State, timers: Timers) -> Iterator[Mark]:

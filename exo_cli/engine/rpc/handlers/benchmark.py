@@ -315,7 +315,8 @@ class BenchmarkSession:
         """
         # `exo bench --tune` compares instances with and without lookup. For fairness, its prose samples alike on both.
         if test.is_cached and test.phase == "prose":
-            return not drafts_new_text(self._instance)  # A draft model or head needs realistic text to predict.
+            # A draft model or head needs realistic text to predict, and another program's server may have one.
+            return not (drafts_new_text(self._instance) or self._instance.is_foreign)
         if test.allows_drafts or self._can_disable_drafts:
             return False
         return self._instance.effective_draft == "lookup"

@@ -92,7 +92,7 @@ class EnsureHandlers:
         # Whether a leftover's cache had to be quantized shows only by planning again.
         candidates = [each for each in candidates if not (each.kv_bits and each.instance_id in self._node.leftover_ids)]
         existing = max(candidates, key=lambda each: each.context_tokens, default=None)
-        if existing and (existing.context_tokens >= tokens or all(each.is_adopted for each in candidates)):
+        if existing and (existing.context_tokens >= tokens or all(each.is_foreign for each in candidates)):
             return _Choice(min(existing.context_tokens, tokens))
 
         min_tokens = options.get("context_tokens") or 1

@@ -53,7 +53,7 @@ from exo_cli.engine.core.protocol.task_json import cache_miss_item
 from exo_cli.engine.core.scheduler.model_specs import replacement_command
 from exo_cli.engine.core.scheduler.placement_advice import suggest_context
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
-from exo_cli.engine.core.scheduler.request_migration import CAUSE_BY_ERROR_CODE, MigrationPolicy
+from exo_cli.engine.core.scheduler.request_migration import CAUSE_BY_ERROR_CODE, MigrationPolicy, list_stand_ins
 from exo_cli.engine.core.scheduler.request_routing import instance_deleted_error
 from exo_cli.engine.core.scheduler.transfers import choose_transfer_timeout
 from exo_cli.engine.core.state import State
@@ -339,10 +339,12 @@ class _Generation:
             except ExoError as error:
                 ran_on_this_node = route.address is None
                 is_this_node_stopping = error.code == "node_stopping" and ran_on_this_node
-                if not response.can_resume or is_this_node_stopping:
+                can_go_on = response.can_resume or (route.instance.is_foreign and response.continuation is not None)
+                if not can_go_on or is_this_node_stopping:
                     raise
+                n_tokens = response.n_tokens  # A continuation from text counts anew.
                 route = await self._recover(error, policy, response)
-                self._save_migration(task_id, policy, response)
+                self._save_migration(task_id, policy, response, n_tokens)
                 policy.start(self._node.state, route.instance)  # Record where the next attempt runs.
 
     async def _transfer_prefix(self, route: Route) -> Route:
@@ -384,7 +386,9 @@ class _Generation:
         with self._router.track_request(task_id, route):
             await self._run_side_task(task_id, route, request)
 
-    def _save_migration(self, failed_task_id: str, policy: MigrationPolicy, response: ResponseTracker) -> None:
+    def _save_migration(
+        self, failed_task_id: str, policy: MigrationPolicy, response: ResponseTracker, n_tokens: int
+    ) -> None:
         """Save how a task was interrupted, so that the next task can report the migration in the event log."""
         if policy.cause is None:  # The task was refused or its context overflowed. Neither counts as an interruption.
             return
@@ -392,7 +396,7 @@ class _Generation:
             task_id=failed_task_id,
             instance_id=policy.instance.instance_id,
             cause=policy.cause,
-            tokens=response.n_tokens,
+            tokens=n_tokens,
             pause_seconds=round(trio.current_time() - response.last_output_at, 3),
             attempt=policy.interruptions,
         )
@@ -440,10 +444,11 @@ class _Generation:
     async def _migrate(self, error: ExoError, policy: MigrationPolicy, response: ResponseTracker) -> Route:
         """Wait for an instance on which the request can resume after `error`, and return the route to it.
 
-        If there is none, a request without output may start over. Otherwise raise an error that says why it failed.
+        If there is none, a request without output may start over, and one with text may continue from that. Otherwise
+        raise an error that says why it failed.
         """
         min_context = self._min_context or 1  # Without a minimum, any context length will do.
-        outcome = await self._router.reroute(policy, self._request, self._emit, min_context)
+        outcome = await self._router.reroute(policy, self._request, self._emit, min_context, response.continuation)
         if isinstance(outcome, Route):
             return outcome
         if outcome.is_deleted:  # A user deleted the instance, so report that, whatever the first symptom was.
@@ -452,8 +457,23 @@ class _Generation:
             raise instance_deleted_error(policy.instance.instance_id)
         if outcome.is_unplaced and not response.n_tokens:  # `is_unplaced` means that no equivalent instance is left.
             return await self._route()  # With no output yet, start over: on any engine, placed on demand if need be.
+        if outcome.is_unplaced and (route := await self._continue_from_text(policy.instance, response)):
+            return route
         message = f"{error.message}\nnot resumed: {outcome.reason}"
         raise type(error)(message, *error.hints, code=error.code, details=error.details)
+
+    async def _continue_from_text(self, interrupted: Instance, response: ResponseTracker) -> Route | None:
+        """Return the route to a replica that takes the answer so far as a partial reply, if there is one."""
+        continuation = response.continuation
+        if continuation is None or not list_stand_ins(self._node.state, interrupted, continuation):
+            return None
+        self._request = continuation
+        route = await self._route()
+        stand_ins = list_stand_ins(self._node.state, interrupted, continuation)
+        if all(each.instance_id != route.instance.instance_id for each in stand_ins):
+            return None  # Only replicas that refuse it are ready.
+        response.continue_from_text()
+        return route
 
     def _omit_unreadable_images(self, request: GenerationParams, instance: Instance) -> GenerationParams:
         """Replace a request's optional images with a note if the instance reads only text.
@@ -664,6 +684,8 @@ def _overflow_hint(state: State, instance: Instance) -> str:
     card = instance.model_card
     if instance.is_adopted:
         return Hint("exo adopt URL NAME --context TOKENS", "for Ollama; on other servers, raise their own context")
+    if instance.is_foreign:
+        return Hint(f"exo runners restart {instance.instance_id}", "first raise its context in servers.toml")
     if instance.context_tokens >= card.context_length:
         return Hint(
             "exo models search", f"{card.model_id} is at its maximum context: shorten the prompt or switch models"
@@ -745,6 +767,8 @@ async def _result_or_raise(
     hints: tuple[str, ...] = ("exo runners",)
     if frame.code == "unsupported" and instance.is_adopted:
         hints = (Hint("exo place MODEL", "exo's own engines support this"),)
+    elif frame.code == "unsupported" and instance.is_foreign:
+        hints = (Hint(f"exo place {quote(model)} --engine mlx", "exo's own engines support this"),)
     elif frame.code == "unsupported":  # Image requests are rejected earlier, and mlx supports every other feature.
         hints = (f"exo place {quote(model)} --engine mlx",)
     elif frame.reason == "cancelled":  # Cancellation is intentional and needs no hint.

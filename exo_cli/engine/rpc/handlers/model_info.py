@@ -11,6 +11,7 @@ import trio
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.limits import UNKNOWN_CONTEXT_TOKENS
 from exo_cli.engine.core.models.capabilities import TEXT_ONLY
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.eligibility import idle_since
@@ -20,6 +21,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.rpc.catalog_names import require_stored
 from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.rpc.handlers.hosted_models import choose_server
 from exo_cli.engine.rpc.names import find_named_replica, resolve_model_name, serves_model
 from exo_cli.engine.rpc.peers import call_peer, peer_address
 from exo_cli.engine.runner.launch import RUNNER_ARGV
@@ -28,7 +30,7 @@ from exo_cli.engine.system.hardware import PROBE_TIMEOUT_SECONDS
 
 def _name_format(card: ModelCard) -> str:
     if card.server:
-        return "adopted"
+        return "adopted" if card.is_adopted else "hosted"
     return "gguf" if card.source == "gguf" else "safetensors"
 
 
@@ -53,8 +55,7 @@ class ModelInfoHandlers:
         if known := instance or spec:
             card = known.model_card
         else:
-            name = await require_stored(self._node, name)
-            card = await self._node.store.resolve(name)
+            card = await self._read_unplaced_card(name)
         rank0 = instance.shards[0] if instance else None
         base_capabilities = (
             instance_capabilities(self._node.state, instance) if instance else (card.capabilities or TEXT_ONLY)
@@ -76,12 +77,19 @@ class ModelInfoHandlers:
             "context_length": card.context_length,
             "parameters": estimate_parameter_count(card),
         }
+        if card.context_length == UNKNOWN_CONTEXT_TOKENS:
+            del item["context_length"]
         if not is_brief:
             file_capabilities = from_files.get("capabilities", ())
             item["capabilities"] = list(dict.fromkeys([*file_capabilities, *base_capabilities]))  # deduplicated
         if instance:
             item = {**item, **describe_residency(self._node, instance)}
         return {"item": item}
+
+    async def _read_unplaced_card(self, name: str) -> ModelCard:
+        if choice := await choose_server(self._node, name, {}):
+            return choice.card
+        return await self._node.store.resolve(await require_stored(self._node, name))
 
     async def _find_file_info(self, card: ModelCard, rank0: Shard | None, *, may_ask_peer: bool) -> rpc.ModelInfo:
         """Return what a model's files show, on this node or else on that of rank 0."""

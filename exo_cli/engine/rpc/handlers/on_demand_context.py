@@ -29,7 +29,7 @@ def plan_longer_context(state: State, instance: Instance, prompt_tokens: int) ->
     """
     used_tokens = max(prompt_tokens, instance.context_tokens)
     min_tokens = min(used_tokens + used_tokens // 4, instance.model_card.context_length)
-    if instance.is_adopted or instance.is_pinned or min_tokens <= used_tokens:
+    if instance.is_foreign or instance.is_pinned or min_tokens <= used_tokens:
         return None
     command = restore_command(state, instance)
     request = PlacementRequest.for_command(command).amend(context_tokens=instance.context_tokens, force=False)

@@ -10,7 +10,7 @@ from typing import Any, Concatenate, NamedTuple, cast
 import trio
 from pydantic import ValidationError
 
-from exo_cli.engine.core.adoption import AdoptedServer
+from exo_cli.engine.core.adoption import ForeignServer
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.declaration import Source
 from exo_cli.engine.core.desired_state import ReplicaView, list_model_instances, placement_status
@@ -63,6 +63,7 @@ from exo_cli.engine.rpc.catalog_names import (
 )
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.adapters import resolve_adapter
+from exo_cli.engine.rpc.handlers.hosted_models import choose_server
 from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.speed import WAIT_SECONDS, SpeedHandlers, list_unmeasured_nodes
 from exo_cli.engine.rpc.names import (
@@ -256,6 +257,12 @@ def _is_adoption(params: rpc.PlaceParams) -> bool:
     return engine_name(params.get("engine") or AUTO) == ADOPTED
 
 
+def _keeps_format(spec: ModelSpec, given: Mapping[str, object]) -> bool:
+    """Return whether a `place` is about the declared format. A replica beside a server has that one's."""
+    joins_server = spec.model_card.server is not None and bool(given.get("new"))
+    return joins_server or given.get("engine", spec.engine) == spec.engine
+
+
 def _recall_command(state: State, view: ReplicaView) -> PlaceInstance:
     """Return the command with the options of a replica's instance, or if it has none, of its spec."""
     instance = placement_status(state, view.placement_id).latest_instance
@@ -315,6 +322,13 @@ class PlacementResolver:
         return name, None, params
 
     async def _resolve_with_notes(self, name: str, params: rpc.PlaceParams) -> ResolvedPlacement:
+        """Resolve a model for a hosted server, or else for exo's own engines."""
+        if choice := await choose_server(self._node, name, params):
+            request = await self._build_request(ModelFormat(choice.card), None, choice.engine, choice.params)
+            return ResolvedPlacement(name, request, request.command, choice.params, {})
+        return await self.resolve_native(name, params)
+
+    async def resolve_native(self, name: str, params: rpc.PlaceParams) -> ResolvedPlacement:
         """Resolve a model with any tuned options, and note what the user should know about the choices."""
         if params.get("stored_only") and not self.view:
             name = await require_stored(self._node, name)
@@ -357,13 +371,18 @@ class PlacementResolver:
             member_ids = [node_id for node_id in command.nodes if node_id in self._node.state.nodes]
             kept["nodes"] = member_ids if member_ids and not command.layers else list(command.nodes)
             kept = {key: value for key, value in kept.items() if key not in list_reset_keys(given)}
-            for card in spec.cards:
-                if card.origin not in {None, self._node.node_id}:
-                    self._remote_cards[format_model_argument(card)] = card
-            if not name.startswith("/") and given.get("engine", spec.engine) == spec.engine:
+            self._add_remote_cards(spec)
+            if spec.model_card.server and "engine" not in spec.stated:  # The new options may rule the server out.
+                del kept["engine"]
+            if not name.startswith("/") and _keeps_format(spec, given):
                 name = format_model_argument(spec.model_card)
         stated = tuple(key for key in OPTION_KEYS if key in given)
         return name, cast("rpc.PlaceParams", kept | given), stated
+
+    def _add_remote_cards(self, spec: ModelSpec) -> None:
+        for card in spec.cards:
+            if card.origin not in {None, self._node.node_id}:
+                self._remote_cards[format_model_argument(card)] = card
 
     async def _restore(
         self, view: ReplicaView, command: PlaceInstance, params: rpc.PlaceParams
@@ -386,9 +405,7 @@ class PlacementResolver:
             raise UnavailableError(message, NODE_LOST.fill(host=host).remedy)
         if merged.get("context_tokens") != command.context_tokens:
             merged["force"] = params.get("force")
-        for card in view.spec.cards:
-            if card.origin not in {None, self._node.node_id}:
-                self._remote_cards[format_model_argument(card)] = card
+        self._add_remote_cards(view.spec)
         name = await resolve_model_source(self._node, format_model_argument(command.model_card))
         return name, cast("rpc.PlaceParams", merged)
 
@@ -430,9 +447,7 @@ class PlacementResolver:
         server = await trio.to_thread.run_sync(RemoteServer.load, self._node.paths, params["engine"] or "")
         if preset := await find_preset(self._node, name):
             raise UsageError(f"{name} is a preset for {preset.model}", "exo adopt --help")
-        adopted = AdoptedServer(
-            kind=server.kind, lacks=server.lacks, node_id=self._node.node_id, n_slots=server.n_slots
-        )
+        adopted = ForeignServer(**server.traits, node_id=self._node.node_id, n_slots=server.n_slots)
         card = await self._resolve_card(name, ADOPTED)
         card = card.model_copy(update={"context_length": server.context_tokens, "server": adopted})
         adapter = await self._resolve_card(adapter_name, ADOPTED) if (adapter_name := params.get("adapter")) else None

@@ -178,14 +178,27 @@ class RequestRouter:
         )
 
     async def reroute(
-        self, policy: MigrationPolicy, request: GenerationParams, emit: rpc.Emit[rpc.GenerationEvent], min_context: int
+        self,
+        policy: MigrationPolicy,
+        request: GenerationParams,
+        emit: rpc.Emit[rpc.GenerationEvent],
+        min_context: int,
+        continuation: GenerationParams | None = None,
     ) -> Route | Abort:
-        """Wait until an interrupted request can resume or must fail, emitting `waiting` events meanwhile."""
+        """Wait until an interrupted request can resume or must fail, emitting `waiting` events meanwhile.
+
+        `continuation` is the request that another engine would get instead.
+        """
         last_reason = ""
         while True:
             has_quorum = no_quorum_error(self._node) is None
             decision = policy.decide(
-                self._node.state, trio.current_time(), self._suspects(), min_context=min_context, has_quorum=has_quorum
+                self._node.state,
+                trio.current_time(),
+                self._suspects(),
+                min_context=min_context,
+                has_quorum=has_quorum,
+                continuation=continuation,
             )
             if isinstance(decision, Resume):
                 if await check_weights(self._node, decision.instances):  # A restarted runner has loaded the new files.
@@ -320,7 +333,9 @@ def _await_new_instance(
     query = replace(query, awaited_id=instance["instance_id"], awaited_placement_id="", options=())
     requested_tokens = options.get("context_tokens")
     # If more tokens were requested than the model supports, the instance has only the model's maximum.
-    min_tokens = min(requested_tokens, instance["context_tokens"]) if requested_tokens else None
     if preset:  # The query already has the preset's model, and any context length that the preset sets.
-        return replace(query, context_tokens=min_tokens or query.context_tokens)
+        requested_tokens = requested_tokens or query.context_tokens
+    min_tokens = min(requested_tokens, instance["context_tokens"]) if requested_tokens else None
+    if preset:
+        return replace(query, context_tokens=min_tokens)
     return replace(query, model=instance["model"], context_tokens=min_tokens)

@@ -223,6 +223,11 @@ class Paths:
         return self.data / "beacon-key.previous"
 
     @property
+    def servers_file(self) -> Path:
+        """The servers that the node may start."""
+        return self.config / "servers.toml"
+
+    @property
     def lock(self) -> Path:
         return self.data / "lock"
 

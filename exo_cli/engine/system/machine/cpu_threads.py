@@ -17,6 +17,7 @@ from exo_cli.engine.system.machine.resources import (
     read_text,
 )
 
+THREAD_VARIABLES = ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
 _CPU_DIR = "sys/devices/system/cpu"
 _MAX_EFFICIENCY_CAPACITY = 0.6
 """Relative to the fastest core. Arm's little cores have up to about half, and its middle cores two thirds or more."""

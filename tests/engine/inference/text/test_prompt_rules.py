@@ -12,7 +12,7 @@ from exo_cli.engine.core.image_input import replace_images
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.adopted.request import build_request, find_refused_option
+from exo_cli.engine.inference.hosted.request import build_request, find_refused_option
 from exo_cli.engine.inference.llamacpp import images as llamacpp_images
 from exo_cli.engine.inference.text import image_markers as mlx_images
 from exo_cli.engine.inference.text.chat_template import ChatTemplate

@@ -6,7 +6,13 @@ from collections.abc import Collection
 from itertools import pairwise
 from typing import Any
 
-from exo_cli.engine.core.adoption import OLLAMA_LEVELS, OPTION_NAMES, collect_options, find_unsupported_feature
+from exo_cli.engine.core.adoption import (
+    OLLAMA_LEVELS,
+    OPTION_NAMES,
+    collect_options,
+    find_unsupported_feature,
+    has_raw_route,
+)
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.chat_template import THINKING_VARIABLES, to_template_messages, with_string_arguments
@@ -17,7 +23,7 @@ from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT
 from exo_cli.engine.inference.text.tool_parser import to_openai_tools
 from exo_cli.engine.inference.text.tool_prompt import inline_tools
 from exo_cli.engine.system.remote_server import RemoteServer
-from exo_cli.engine.system.server_probe import OLLAMA_NO_TRUNCATION
+from exo_cli.engine.system.server_probe import CONTINUATION_OPTIONS, OLLAMA_NO_TRUNCATION
 
 OVERFLOW = re.compile(r"context (?:length|size|window)|maximum model length|max_model_len", re.IGNORECASE)
 _TOOL_CONSTRAINTS = "the patterns and bounds of tool arguments"
@@ -39,13 +45,23 @@ def build_request(
     `dropped` has the results of `find_refused_option` so far.
     """
     if feature := find_unsupported_feature(server, params):
-        raise EngineError(f"a model adopted from {server.name} does not support {feature}", "unsupported")
+        raise EngineError(f"a model served by {server.name} does not support {feature}", "unsupported")
+    if params.raw and has_raw_route(server) and not params.count_only:
+        return _build_raw_request(server, params, _build_options(server, params, seed, dropped))
+    return _build_chat_request(server, params, seed, dropped)
+
+
+def _build_chat_request(
+    server: RemoteServer, params: ChatParams, seed: int, dropped: Collection[str]
+) -> tuple[str, dict[str, Any]]:
     try:
         schema = json.loads(params.json_schema or "null")
     except ValueError, RecursionError:
         raise EngineError("the schema is not valid JSON", "bad_request") from None
     if schema is True:
         schema = {}
+    if params.has_prefill:  # The answer has begun, and llama-server refuses to continue one with reasoning on.
+        params = params.model_copy(update={"think": False})
     if "tools" in server.lacks:
         # Nothing could keep the server from calling a disabled tool, so none is listed.
         params = params.model_copy(update={"tools": params.enabled_tools, "kept_tools": ()})
@@ -68,15 +84,34 @@ def build_request(
             think = True if "reasoning_effort" in dropped else OLLAMA_LEVELS[params.reasoning_effort]
         body |= {"think": think, "format": schema, **OLLAMA_NO_TRUNCATION}
         return "/api/chat", body | {"options": options | {"num_ctx": server.context_tokens}}
-    if params.cache_salt and server.kind == "vllm":
-        body["cache_salt"] = params.cache_salt
-    elif params.cache_salt and server.kind == "llama-server":  # It has no salt, so a guest reuses nothing.
-        body["cache_prompt"] = False
+    if params.has_prefill:
+        body |= CONTINUATION_OPTIONS
     if schema is not None:
         body["response_format"] = {"type": "json_schema", "json_schema": {"name": "answer", "schema": schema}}
     if "tools" in body:  # A tool that is chosen by name is the only enabled one.
         body |= {"tool_choice": "required" if params.must_call else "auto", "parallel_tool_calls": params.several_calls}
-    return "/v1/chat/completions", body | options | {"stream_options": {"include_usage": True}}
+    return "/v1/chat/completions", body | options | _build_stream_options(server, params)
+
+
+def _build_raw_request(server: RemoteServer, params: ChatParams, options: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+    body = {"model": server.model, "prompt": "".join(message.content for message in params.messages), "stream": True}
+    if server.kind == "ollama":
+        options["num_ctx"] = server.context_tokens
+        return "/api/generate", body | {"raw": True, "options": options, **OLLAMA_NO_TRUNCATION}
+    # This route's default limit is 16 tokens.
+    return "/v1/completions", body | {"max_tokens": None} | options | _build_stream_options(server, params)
+
+
+def _build_stream_options(server: RemoteServer, params: ChatParams) -> dict[str, Any]:
+    """Return what both of OpenAI's routes need to report their usage, keep accounts apart and run a benchmark."""
+    options: dict[str, Any] = {"stream_options": {"include_usage": True}}
+    if params.cache_salt and server.kind == "vllm":
+        options["cache_salt"] = params.cache_salt
+    elif params.cache_salt and server.kind == "llama-server":  # It has no salt, so a guest reuses nothing.
+        options["cache_prompt"] = False
+    if params.benchmark and server.kind in {"llama-server", "vllm"}:
+        options["ignore_eos"] = True
+    return options
 
 
 def find_refused_option(body: dict[str, Any], message: str) -> str | None:
@@ -84,7 +119,7 @@ def find_refused_option(body: dict[str, Any], message: str) -> str | None:
 
     Only the server can count a prompt. If it refuses a token limit, it has room for fewer tokens anyway.
     """
-    if body.get("max_tokens", 1) > 1 and (OVERFLOW.search(message) or re.search(r"max_\w*tokens", message)):
+    if (body.get("max_tokens") or 1) > 1 and (OVERFLOW.search(message) or re.search(r"max_\w*tokens", message)):
         return "max_tokens"
     if "reasoning_effort" in body and "effort" in message.lower():
         return "reasoning_effort"

@@ -11,7 +11,7 @@ from exo_cli.engine.core.chunks import CallIssue, FinishReason, Usage
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import EngineError, EngineOutput, GenerationResult, TextDelta
-from exo_cli.engine.inference.adopted.request import UNREPORTED_REFUSALS
+from exo_cli.engine.inference.hosted.request import UNREPORTED_REFUSALS
 from exo_cli.engine.inference.text.output_parser import OutputParser, ParsedOutput, ReasoningMarkers
 from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT, TOOL_FORMATS
 from exo_cli.engine.inference.text.tool_parser import ToolCallParser, collect_input, is_retry
@@ -52,7 +52,7 @@ class ResponseParser:
                 only_offered_tools=only_offered,
                 messages=params.messages,
             )
-        markers = None if params.json_schema else ReasoningMarkers()
+        markers = None if params.json_schema or params.raw else ReasoningMarkers()
         self._text_parser = OutputParser(params.stop, markers, tool_parser, parallel_tool_calls=params.several_calls)
 
     @property
@@ -64,14 +64,14 @@ class ResponseParser:
         """Yield the text of one event."""
         elapsed_seconds = time.monotonic() - self._started_at
         if self._server.kind == "ollama":
-            delta = event.get("message") or {}
+            delta = event.get("message") or {"content": event.get("response")}
             self._finish_reason = event.get("done_reason")
             totals = {"prompt_tokens": event.get("prompt_eval_count"), "tokens": event.get("eval_count")}
             if decode_ns := event.get("eval_duration"):  # Ollama holds back the tokens of a tool call.
                 self._first_token_seconds = max(0.0, elapsed_seconds - decode_ns / 1e9)
         else:
             [choice] = event.get("choices") or [{}]
-            delta = choice.get("delta") or {}
+            delta = choice.get("delta") or {"content": choice.get("text")}
             self._finish_reason = choice.get("finish_reason") or self._finish_reason
             usage = event.get("usage") or {}
             totals = {
@@ -119,7 +119,7 @@ class ResponseParser:
         ignored = list_ignored_options(self._server, self._params)
         ignored += [name for name in dropped if name not in UNREPORTED_REFUSALS]
         if ignored:
-            warnings.append(f"a model adopted from {self._server.name} ignores {', '.join(ignored)}")
+            warnings.append(f"a model served by {self._server.name} ignores {', '.join(ignored)}")
         wants_reasoning = self._params.reasoning_effort if self._params.think is None else self._params.think
         if wants_reasoning and "reasoning" in self._server.lacks and not self._counts["reasoning_tokens"]:
             warnings.append("reasoning was requested, but this model does not reason")

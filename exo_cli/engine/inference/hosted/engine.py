@@ -1,4 +1,4 @@
-"""Forward each task to an adopted server. An outage fails the runner, so ordinary recovery and routing apply."""
+"""Forward each task to a hosted or adopted server. An outage fails the runner, so ordinary recovery applies."""
 
 import json
 import queue
@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from exo_cli.engine.core.adoption import ServerStatus
+from exo_cli.engine.core.engines import ADOPTED, engine_name
 from exo_cli.engine.core.failure_causes import SERVER_UNAVAILABLE, FailureCause
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams
@@ -27,9 +28,10 @@ from exo_cli.engine.inference import (
     Progress,
     TextDelta,
 )
-from exo_cli.engine.inference.adopted.request import OVERFLOW, build_request, find_refused_option
-from exo_cli.engine.inference.adopted.response import EndingError, ResponseParser
 from exo_cli.engine.inference.cache_salt import use_salt
+from exo_cli.engine.inference.hosted.process import HostedProcess
+from exo_cli.engine.inference.hosted.request import OVERFLOW, build_request, find_refused_option
+from exo_cli.engine.inference.hosted.response import EndingError, ResponseParser
 from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.json_http import parse_object
 from exo_cli.engine.system.random_ids import random_seed
@@ -70,15 +72,23 @@ class _Task:
                 socket.socket.shutdown(self.connection, socket.SHUT_RDWR)  # A TLS socket's own is not thread-safe.
 
 
-class AdoptedEngine:
-    """Runs a thread per task, and one that polls the server. Only a failed poll or health check is an outage."""
+class HostedEngine:
+    """Runs a thread per task, and one that polls the server. Only a failed poll or health check is an outage.
+
+    An adopted server is the case without a process.
+    """
 
     cache_bytes = 0
+    _server: RemoteServer
+    _as_loaded: RemoteServer
 
-    def __init__(self, config: EngineConfig, _argument: str) -> None:
+    def __init__(self, config: EngineConfig, server_name: str) -> None:
         self._config = config
-        self._server = RemoteServer.load(find_paths(), config.instance.engine)
-        self._as_adopted = self._server
+        self._server_name = server_name
+        self._process: HostedProcess | None = None
+        self._is_adopted = engine_name(config.instance.engine) == ADOPTED
+        if self._is_adopted:
+            self._server = self._as_loaded = RemoteServer.load(find_paths(), config.instance.engine)
         self._tasks = dict[str, _Task]()
         self._outputs = queue.SimpleQueue[tuple[str, EngineOutput]]()
         self._last_event_at = 0.0
@@ -88,10 +98,19 @@ class AdoptedEngine:
     def max_concurrent_requests(self) -> int:
         return self._server.n_slots
 
+    @property
+    def child_pid(self) -> int | None:
+        return self._process.pid if self._process else None
+
     def connect(self, ring: Sequence[str], rank: int) -> None:
         """Do nothing: there is one rank."""
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
+        if not self._is_adopted:
+            self._process = HostedProcess(self._server_name)
+            self._as_loaded = self._process.wait_until_ready(on_progress, cancelled)
+            self._update_server(self._as_loaded)
+            return LoadResult(model_bytes=0, note=f"hosted as {self._server_name}")
         if outage := self._poll():
             raise EngineError(str(outage)) from outage
         if self._server.is_loaded:  # Otherwise a node's start would make the server load each of its models.
@@ -100,6 +119,8 @@ class AdoptedEngine:
 
     def warmup(self, cancelled: Cancelled) -> None:
         threading.Thread(target=self._watch_server, daemon=True).start()
+        if self._process:
+            threading.Thread(target=self._watch_process, args=(self._process,), daemon=True).start()
 
     def check_health(self, cancelled: Cancelled) -> None:
         """Raise EngineError unless the server still runs the model."""
@@ -107,11 +128,12 @@ class AdoptedEngine:
             with take_turn(find_paths(), self._server) as server:
                 self._update_server(run_model(server))
         except OSError as error:
-            raise EngineError(self._describe_outage(error), cause=FailureCause.SERVER) from None
+            outage = self._explain_outage(error)
+            raise EngineError(str(outage), cause=outage.cause, signal=outage.signal) from None
 
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         if not isinstance(params, ChatParams):
-            raise EngineError("an adopted model only generates text", "unsupported")
+            raise EngineError("another program's server only generates text", "unsupported")
         seed = random_seed() if params.sampling.seed is None else params.sampling.seed
         task = self._tasks[task_id] = _Task(seed, cancelled)
         threading.Thread(target=self._run_task, args=(task_id, task, params), daemon=True).start()
@@ -140,10 +162,12 @@ class AdoptedEngine:
         """Do nothing: there is one rank."""
 
     def follow(self) -> None:
-        raise EngineError("an adopted model cannot be split", "unsupported_strategy")
+        raise EngineError("another program's server cannot be split", "unsupported_strategy")
 
     def close(self) -> None:
         self._closed.set()
+        if self._process:
+            self._process.close()
 
     def _run_task(self, task_id: str, task: _Task, params: ChatParams) -> None:
         try:
@@ -220,7 +244,7 @@ class AdoptedEngine:
                         self._last_event_at = time.monotonic()
                         has_begun = True
                         yield from parser.feed(event)
-                has_model_changed = self._as_adopted.digest not in {None, self._server.digest}
+                has_model_changed = self._as_loaded.digest not in {None, self._server.digest}
                 yield from parser.finish(task.dropped_options, has_model_changed=has_model_changed)
                 return
             except StatusError as error:
@@ -238,7 +262,7 @@ class AdoptedEngine:
     def _reject_prompt_that_may_be_cut(self, body: JsonObject) -> None:
         if self._server.kind not in _TRUNCATING_KINDS:
             return
-        text = json.dumps([body["messages"], body.get("tools")], ensure_ascii=False)
+        text = json.dumps([body.get(key) for key in ("messages", "tools", "prompt")], ensure_ascii=False)
         n_tokens = len(_TOKEN.findall(text))
         context_tokens = self._server.context_tokens or self._config.instance.context_tokens
         if n_tokens > context_tokens:
@@ -250,11 +274,19 @@ class AdoptedEngine:
         while not self._closed.wait(POLL_SECONDS):
             outage = self._poll()
             if outage and not self._is_streaming:
-                self._outputs.put(("", outage))
-                self._config.resources.on_failure(outage)
+                self._fail(outage)
                 return
             for task_id in list(self._tasks):
                 self._outputs.put((task_id, TextDelta("", 0)))
+
+    def _watch_process(self, process: HostedProcess) -> None:
+        loss = process.explain_loss(seconds=None)
+        if not self._closed.is_set():
+            self._fail(loss)
+
+    def _fail(self, outage: GroupLostError) -> None:
+        self._outputs.put(("", outage))
+        self._config.resources.on_failure(outage)
 
     @property
     def _is_streaming(self) -> bool:
@@ -266,16 +298,19 @@ class AdoptedEngine:
             self._update_server(poll_model(self._server, is_in_use=self._is_streaming))
         except OSError as error:
             if not (isinstance(error, StatusError) and error.status == 429):
-                return GroupLostError(self._describe_outage(error), cause=FailureCause.SERVER)
+                return self._explain_outage(error)
         return None
 
     def _update_server(self, server: RemoteServer) -> None:
         n_tokens = server.context_tokens or self._config.instance.context_tokens
-        if server.kind in _TRUNCATING_KINDS and n_tokens < (self._as_adopted.context_tokens or 0):
+        if server.kind in _TRUNCATING_KINDS and n_tokens < (self._as_loaded.context_tokens or 0):
             raise ConnectionError(f"its context has shrunk to {n_tokens} tokens")
         self._server = server
-        status = ServerStatus(kind=server.kind, lacks=server.lacks, n_slots=server.n_slots, context_tokens=n_tokens)
+        status = ServerStatus(**server.traits, n_slots=server.n_slots, context_tokens=n_tokens)
         self._config.resources.on_server_status(status)
 
-    def _describe_outage(self, error: OSError) -> str:
-        return f"{SERVER_UNAVAILABLE}: {self._server.url} ({error.strerror or error})"
+    def _explain_outage(self, error: OSError) -> GroupLostError:
+        if self._process:
+            return self._process.explain_loss()
+        message = f"{SERVER_UNAVAILABLE}: {self._server.url} ({error.strerror or error})"
+        return GroupLostError(message, cause=FailureCause.SERVER)

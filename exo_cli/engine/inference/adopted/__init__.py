@@ -1,1 +1,0 @@
-"""The engine of an adopted model, which another program serves over HTTP."""

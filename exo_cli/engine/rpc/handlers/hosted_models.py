@@ -1,0 +1,102 @@
+"""Decide whether a request to place a model goes to a hosted server."""
+
+from collections.abc import Sequence
+from typing import NamedTuple, cast
+
+import trio
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.desired_state import iter_replicas
+from exo_cli.engine.core.engines import HOSTED, engine_name, server_engine
+from exo_cli.engine.core.errors import NotFoundError, UsageError
+from exo_cli.engine.core.hints import Hint, quote
+from exo_cli.engine.core.hosting import HostedServer
+from exo_cli.engine.core.placement.engines import AUTO
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.scheduler.server_choice import (
+    build_server_card,
+    find_unusable_flag,
+    has_lost_race,
+    has_replica,
+    list_servers,
+)
+from exo_cli.engine.core.state import State
+from exo_cli.engine.rpc.catalog_names import resolve_stored_name
+from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.store.catalogue import list_model_ids
+from exo_cli.engine.store.hosted_servers import describe_servers
+from exo_cli.engine.system.server_file import format_edit_hint
+
+_REPORT_SECONDS = 5.0
+
+
+class ServerChoice(NamedTuple):
+    """The engine and the card of a server's instance, and the request's parameters as they apply to it."""
+
+    engine: str
+    card: ModelCard
+    params: rpc.PlaceParams
+
+
+async def publish_servers(node: RpcContext) -> None:
+    """Wait until the state has this node's servers as the file now declares them. Raises ExoError if it is invalid."""
+    servers = await trio.to_thread.run_sync(describe_servers, node.paths.servers_file)
+
+    def is_outdated() -> bool:
+        member = node.state.nodes.get(node.node_id)
+        return member is not None and member.facts.servers != servers
+
+    if is_outdated():
+        with trio.move_on_after(_REPORT_SECONDS):
+            await node.report_facts()
+            while is_outdated():
+                await node.wait_changed(_REPORT_SECONDS)
+
+
+async def choose_server(node: RpcContext, name: str, params: rpc.PlaceParams) -> ServerChoice | None:
+    """Return the server for a request, or None if it is for exo's own engines.
+
+    Raises ExoError if `servers.toml` is invalid, or if the request names a server that cannot take it.
+    """
+    engine = node.engine_name(params.get("engine"))
+    if engine != AUTO and engine_name(engine) != HOSTED:
+        return None
+    await publish_servers(node)
+    state = node.state
+    placed_from_path = (view.served_card.model_id for view in iter_replicas(state) if view.served_card.path == name)
+    model_ids = [*list_model_ids(name), *placed_from_path]
+    without_context = cast("rpc.PlaceParams", {key: value for key, value in params.items() if key != "context_tokens"})
+    unusable_flag = find_unusable_flag(without_context if params.get("again") else params)  # A request only wishes.
+    if engine == AUTO:
+        servers = _list_default_servers(state, model_ids, params)
+        if not servers or unusable_flag:
+            return None
+    else:
+        servers = [each for each in list_servers(state, model_ids) if engine in {HOSTED, server_engine(each)}]
+        if not servers:
+            hint = Hint(format_edit_hint(node.paths.servers_file), "on the machine that has the server")
+            raise NotFoundError(f"no node's servers.toml declares {engine!a} as {name!a}", hint)
+        if unusable_flag and params.get("planned_at") is None:  # A saved plan states the context that it had.
+            hint = Hint(f"exo place {quote(name)} --engine {HOSTED}", "its command in servers.toml sets its options")
+            raise UsageError(f"{unusable_flag} does not apply to a hosted server", hint)
+    server = servers[0]
+    card = build_server_card(server, await _choose_model_id(node, name, model_ids, server))
+    return ServerChoice(server_engine(server), card, without_context)
+
+
+def _list_default_servers(state: State, model_ids: Sequence[str], params: rpc.PlaceParams) -> list[HostedServer]:
+    """Return the servers that may take a request which names no engine."""
+    if params.get("capability") not in {None, "completion"}:
+        return []
+    servers = list_servers(state, model_ids, params.get("nodes") or ())
+    if params.get("new"):
+        servers = [each for each in servers if not has_replica(state, each)]
+    return [each for each in servers if not has_lost_race(state, each)]
+
+
+async def _choose_model_id(node: RpcContext, name: str, model_ids: Sequence[str], server: HostedServer) -> str:
+    """Return the format of a catalog name that the model's other replicas have, or would get without a download."""
+    candidates = [model_id for model_id in model_ids if model_id in server.model_ids]
+    preferred = [view.served_card.model_id for view in iter_replicas(node.state)]
+    preferred.append(await resolve_stored_name(node, name))
+    return next((model_id for model_id in preferred if model_id in candidates), candidates[0])
