@@ -14,13 +14,17 @@ ROOT = Path(__file__).parents[1]
 PAGES = [
     *ROOT.glob("*.md"),
     ROOT / "tests/README.md",
-    *(page for folder in ("docs", "bench", "exo_cli", "exo_serve") for page in ROOT.glob(f"{folder}/**/*.md")),
+    *(
+        page
+        for folder in ("docs", "bench", "examples", "exo_cli", "exo_serve")
+        for page in ROOT.glob(f"{folder}/**/*.md")
+    ),
 ]
 MANUAL = sorted(ROOT.glob("docs/**/*.md"))
 LINK = re.compile(r"\]\((?!https?:)([^)#\s]*)#?([^)\s]*)\)")
 FENCED_BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"(?:^|[|&;($]|\bif !|=\S+) *exo ([a-z-][^|&;)#>\n]*)", re.MULTILINE)
-EXAMPLE_PLUGINS = {"where", "loaded"}
+EXAMPLE_PLUGINS = {"where", "search", "loaded"}
 # Options of other programs that the manual names on their own.
 FOREIGN_OPTIONS = {"--direct-io", "--edit-format", "--load-mode", "--moe-cache-mib", "--test-cmd", "--yes-always"}
 

@@ -12,12 +12,14 @@ from exo_cli import api
 from tests.support.packages import CHECKOUT
 
 GUIDE = (CHECKOUT / "docs/guides/plugins.md").read_text()
-EXAMPLES = {path.name: path.read_text() for path in CHECKOUT.glob("examples/*/*.py")}
+EXAMPLES = sorted(folder.parent.name for folder in CHECKOUT.glob("examples/*/pyproject.toml"))
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_example_imports_only_the_api(name):
-    assert set(re.findall(r"(?:from|import) (exo_\S+)", EXAMPLES[name])) == {"exo_cli.api"}
+    source = "".join(path.read_text() for path in CHECKOUT.glob(f"examples/{name}/**/*.py"))
+    imports = set(re.findall(r"(?:from|import) (exo_\S+)", source))
+    assert {module for module in imports if module.partition(".")[0] != name.replace("-", "_")} == {"exo_cli.api"}
 
 
 def test_guide_names_only_the_api():

@@ -25,6 +25,8 @@ PROGRAMS = {
     "awk", "jq", "pdftotext", "zstd",
 }  # fmt: skip
 """The programs that hints may name. A sentence that starts with another word belongs in `Hint.advice`."""
+PLUGIN_COMMANDS = {("search", "forget")}
+"""The commands of the example plugins that hints may name. exo's command table lacks them."""
 
 
 def find_problems(hints):
@@ -67,6 +69,8 @@ def _check_simple_command(words):
     program, *arguments = words[: words.index(">")] if ">" in words else words
     if program != "exo":
         return None if program in PROGRAMS or "/" in program else f"{program} is not a known program"
+    if tuple(arguments[:2]) in PLUGIN_COMMANDS:
+        return None
     line = CommandLine(arguments)
     if not line.path and line.arguments and line.arguments[0] in line.command["aliases"]:
         line = CommandLine(arguments, line.command | {"commands": line.command["aliases"]})

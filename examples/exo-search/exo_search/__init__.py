@@ -1,0 +1,1 @@
+"""Search a folder, and answer questions from its files. Start with `commands`."""
