@@ -79,7 +79,7 @@ PYTEST = .venv/bin/pytest -q
 
 # One process for each core. Under xdist, each would collect every test and import every library.
 QUICK_TESTS = $(PYTEST) -m "not long and not system and not slow and not numerics and not explore"
-FIRST_HALF = $(addprefix tests/,compat contracts e2e oracle test_patches.py) \
+FIRST_HALF = $(addprefix tests/,compat contracts e2e kernels oracle test_patches.py) \
 	$(addprefix tests/engine/,inference net node runner store system)
 
 test: ready
@@ -104,7 +104,7 @@ test-gpu: ready
 explore: llamacpp llama-server
 	@.venv/bin/python -m tests.explore --minutes $(MINUTES)
 
-KERNEL_TESTS = $(patsubst %,tests/engine/inference/mlx/cpu/test_%.py,\
+KERNEL_TESTS = $(patsubst %,tests/kernels/test_%.py,\
 	attention cached_attention graph_primitives kernels panel_matmul recurrence thread_pool)
 
 test-arm: ready
@@ -141,4 +141,4 @@ lock:
 clean:
 	rm -rf .venv .uv .uv-cache .env-lock build dist
 	rm -rf .cache .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
-	find exo_cli tests bench tools -name __pycache__ -type d -prune -exec rm -rf {} + 2>/dev/null || true
+	find exo_cli exo_kernels exo_serve tests bench tools -name __pycache__ -type d -prune -exec rm -rf {} + 2>/dev/null || true

@@ -23,18 +23,18 @@ import numpy as np
 from bench.architectures import MODELS_DIR
 from bench.measure import Measurement
 from bench.random_models import VOCAB_SIZE, RandomModel
-from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array, compile_task
-from exo_cli.engine.inference.mlx.cpu.graph.program import GraphProgram
-from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
+from exo_cli.engine.inference.mlx.cpu.capture.replay import ModelReplayer
+from exo_cli.engine.inference.mlx.cpu.kv_buffers import use_float16_caches
 from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
 from exo_cli.engine.inference.mlx.cpu.ops import install_cpu_ops
-from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import Program, build_tasks, pool
-from exo_cli.engine.inference.mlx.cpu.sdpa.kv_buffers import use_float16_caches
 from exo_cli.engine.inference.mlx.loading.loader import Precision, load_model, open_model_directory
 from exo_cli.engine.inference.mlx.model_runner import Stage, StageSpec
 from exo_cli.engine.inference.patches import replace_temporarily
 from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE
 from exo_cli.engine.system.machine.cpu_threads import thread_limit
+from exo_kernels.codegen.jit import Array, compile_task
+from exo_kernels.graph.program import GraphProgram
+from exo_kernels.runtime.thread_pool import Program, build_tasks, pool
 
 ROWS, CONTEXTS, TARGETS = ("qwen3-4b", "qwen3-30b-a3b"), (256, 16_000), {16: 14.0, 64: 45.0}
 PHASES = {"decode": (1, 30), "prefill": (256, 3)}

@@ -27,6 +27,7 @@ pytest_plugins = [
     "tests.support.seeding",
 ]
 
+_CPU_FOLDERS = ("tests/kernels", "mlx/cpu")
 _HOME_IDS = itertools.count()
 _TMP_PATH_IDS = itertools.count()
 _MODULE_MARKS = re.compile(r"^pytestmark = (\[\n(.+\n)+?\]|.*)", re.MULTILINE)
@@ -114,7 +115,7 @@ def pytest_runtest_protocol(item):
     with pytest.MonkeyPatch.context() as patch:
         if item.get_closest_marker("gpu_path"):
             patch.setenv(EMULATE_GPU_ENV, "1")
-        elif item.get_closest_marker("cpu_path") or item.path.parent.match("mlx/cpu"):
+        elif item.get_closest_marker("cpu_path") or any(map(item.path.parent.match, _CPU_FOLDERS)):
             with _force_cpu(patch):
                 return (yield)
         return (yield)

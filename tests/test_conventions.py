@@ -15,7 +15,7 @@ from exo_cli.engine.core.strategies import STRATEGIES
 from exo_cli.engine.inference import ENGINES as INFERENCE
 
 ROOT = Path(__file__).parent.parent
-SOURCE_DIRS = ("exo_cli", "exo_serve", "tests", "tools", "bench")
+SOURCE_DIRS = ("exo_cli", "exo_kernels", "exo_serve", "tests", "tools", "bench")
 FILES = sorted(
     path for package in SOURCE_DIRS for path in (ROOT / package).rglob("*.py") if "__pycache__" not in path.parts
 )

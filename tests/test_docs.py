@@ -14,7 +14,11 @@ ROOT = Path(__file__).parents[1]
 PAGES = [
     *ROOT.glob("*.md"),
     ROOT / "tests/README.md",
-    *(page for folder in ("docs", "bench", "exo_cli", "exo_serve") for page in ROOT.glob(f"{folder}/**/*.md")),
+    *(
+        page
+        for folder in ("docs", "bench", "exo_cli", "exo_kernels", "exo_serve")
+        for page in ROOT.glob(f"{folder}/**/*.md")
+    ),
 ]
 MANUAL = sorted(ROOT.glob("docs/**/*.md"))
 LINK = re.compile(r"\]\((?!https?:)([^)#\s]*)#?([^)\s]*)\)")

@@ -4,7 +4,9 @@ import grimp
 
 
 def test_only_the_plugin_loader_closes_an_import_cycle():
-    graph = grimp.build_graph("exo_cli", "exo_serve", exclude_type_checking_imports=False, cache_dir=None)
+    graph = grimp.build_graph(
+        "exo_cli", "exo_kernels", "exo_serve", exclude_type_checking_imports=False, cache_dir=None
+    )
     # `Plugin.run` is public API and imports the loader lazily.
     exception = {"importer": "exo_cli.plugins", "imported": "exo_cli.plugins.loader"}
     assert graph.direct_import_exists(**exception)

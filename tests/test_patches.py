@@ -100,7 +100,9 @@ def test_only_registered_modules_patch_dependencies():
     words = ("patches.", ".__class__", "sys.modules", "mx.", "__pydantic_")  # much faster to find than the idiom
     modules = [name for patch in PATCHES.values() for name in patch.modules.split()]
     registered = {Path(find_spec(resolve_name(name, "exo_cli.engine")).origin) for name in modules}
-    files = [path.resolve() for package in ("exo_cli", "exo_serve") for path in (ROOT / package).rglob("*.py")]
+    files = [
+        path.resolve() for package in ("exo_cli", "exo_kernels", "exo_serve") for path in (ROOT / package).rglob("*.py")
+    ]
     texts = {path: path.read_text() for path in set(files) - registered - {Path(patches.__file__)}}
     assert [path for path, text in texts.items() if any(word in text for word in words) and idiom.search(text)] == []
 

@@ -10,7 +10,7 @@ from radon.complexity import add_inner_blocks, cc_visit
 from radon.visitors import Function
 
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGES = ("exo_cli", "exo_serve", "tools/manual")
+PACKAGES = ("exo_cli", "exo_kernels", "exo_serve", "tools/manual")
 MAX_COMPLEXITY = 20
 
 # Flat `match` statements with one case per type, which are easy to read at any length.

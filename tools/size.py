@@ -7,7 +7,7 @@ import subprocess
 import sys
 from collections import Counter
 
-SOURCES = ("exo_cli/*.py", "exo_serve/*.py")
+SOURCES = ("exo_cli/*.py", "exo_kernels/*.py", "exo_serve/*.py")
 
 
 def git(*arguments):

@@ -29,11 +29,11 @@ git clone --quiet --shared --no-checkout . "$copy"
 git -C "$copy" read-tree HEAD
 git --git-dir "$copy/.git" --work-tree . add --all # with uncommitted changes
 git -C "$copy" checkout-index --all
-rm -rf "$copy/exo_cli" "$copy/exo_serve"
+rm -rf "$copy/exo_cli" "$copy/exo_kernels" "$copy/exo_serve"
 site=$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
 echo "$copy" >"$site/exo_tests.pth"
 mkdir -p build
-ln -s "$site/exo_cli" "$site/exo_serve" "$root/build" "$copy"
+ln -s "$site/exo_cli" "$site/exo_kernels" "$site/exo_serve" "$root/build" "$copy"
 ln -s "$venv" "$copy/.venv"
 [ ! -e .uv ] || ln -s "$root/.uv" "$copy"
 

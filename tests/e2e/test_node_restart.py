@@ -2,11 +2,10 @@
 
 import shutil
 import signal
-from pathlib import Path
 
 import pytest
 
-import exo_cli
+from exo_cli.engine.system.software.build import SOURCE_FOLDERS
 from tests.e2e.cluster import filter_alive, wait_until
 
 pytestmark = pytest.mark.long
@@ -57,9 +56,15 @@ def test_runner_that_outlives_its_node_is_found_and_killed(new_home, script):
     assert filter_alive([runner]) == []
 
 
+def copy_source(target):
+    for folder in SOURCE_FOLDERS:
+        shutil.copytree(folder, target / folder.name)
+    return target
+
+
 @pytest.mark.slow
 def test_changed_package_is_reported_until_a_restart_loads_it(new_home, script, tmp_path):
-    package = shutil.copytree(Path(exo_cli.__file__).parent, tmp_path / "exo_cli")
+    package = copy_source(tmp_path) / "exo_cli"
     home = new_home(forks=False)
     home.environment["PYTHONPATH"] = str(tmp_path)
     before = home.start(engine=script("echo"))
@@ -85,7 +90,7 @@ def test_changed_package_is_reported_until_a_restart_loads_it(new_home, script, 
 def test_rolling_upgrade_of_a_strict_pair_exits_0_and_keeps_a_model_that_may_not_move(new_home, script, tmp_path):
     desk, lap = new_home(forks=False), new_home(forks=False)
     for name, home in (("desk", desk), ("lap", lap)):
-        shutil.copytree(Path(exo_cli.__file__).parent, tmp_path / name / "exo_cli")
+        copy_source(tmp_path / name)
         home.environment["PYTHONPATH"] = str(tmp_path / name)
     desk.start("--strict", engine=script("echo"), name="desk")
     lap.start(engine=script("echo"), name="lap", peer=desk)

@@ -7,7 +7,7 @@ import mlx.core as mx
 import numpy as np
 
 from exo_cli.engine.inference.mlx.cpu import ops
-from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
+from exo_cli.engine.inference.mlx.cpu.capture.replay import ModelReplayer
 from exo_cli.engine.inference.mlx.cpu.layers import linear
 from exo_cli.engine.inference.mlx.loading.loader import load_model, open_model_directory, select_precision
 from exo_cli.engine.inference.mlx.model_runner import GenericModel, StageSpec

@@ -26,7 +26,7 @@ def execute_processes(monkeypatch):
 
 
 def test_the_kernels_use_the_emulated_instructions():
-    from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import host_instruction_set
+    from exo_kernels.codegen.dot_products import host_instruction_set
 
     isa = host_instruction_set()
     assert os.uname().machine == "aarch64"

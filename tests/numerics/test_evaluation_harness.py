@@ -7,7 +7,7 @@ import subprocess
 import numpy as np
 import pytest
 
-from exo_cli.engine.inference.mlx.cpu.codegen.jit import host_features
+from exo_kernels.codegen.jit import host_features
 from tests.e2e.cluster import PROGRAM
 from tests.models.model_cache import list_packages, run_reference
 from tests.models.nodes import Node

@@ -12,13 +12,13 @@ from gguf import GGMLQuantizationType as Type
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
 from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import host_instruction_set
-from exo_cli.engine.inference.mlx.cpu.gemm import matmul
 from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
 from exo_cli.engine.inference.mlx.loading import loader
 from exo_cli.engine.inference.mlx.loading.latent_attention import absorb_latent_attention
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from exo_cli.engine.store.inventory import read_gguf
+from exo_kernels.codegen.dot_products import host_instruction_set
+from exo_kernels.gemm import matmul
 from tests.models.nodes import Node
 from tests.oracle import cases, gguf_cases, runner
 from tests.oracle.test_gguf import CASES, TOLERANCE, compute_logits, create_stage, divide_layers, write_quantized

@@ -16,6 +16,7 @@ from exo_cli.engine.system.node_options import CPU_KERNELS_ENV
 
 _ENGINES = ("scripted", "llamacpp", "mlx")
 _MLX_MODULES = ("loading.model_check", "parallel.pipeline", "parallel.tensor")
+_ENGINE_PACKAGES = ("exo_cli.engine.inference.", "exo_kernels.")
 _POLL_SECONDS = 0.001
 
 
@@ -40,7 +41,7 @@ def import_engines():
 
 def _clear_caches():
     """Forget what the engines have learned from the server's environment, such as whether to use the CPU kernels."""
-    modules = [module for name, module in sys.modules.items() if name.startswith("exo_cli.engine.inference.")]
+    modules = [module for name, module in sys.modules.items() if name.startswith(_ENGINE_PACKAGES)]
     for module in modules:
         for value in vars(module).values():
             if hasattr(type(value), "cache_clear"):

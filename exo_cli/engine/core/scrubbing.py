@@ -16,7 +16,7 @@ UNKNOWN_WORD = "***"
 _ERROR_PHRASE = re.compile(
     r"""
     ^Traceback\ \(most\ recent\ call\ last\) | ^\w+(?=,\ message\ redacted,\ at:$)
-    | \b(?:exo_cli|exo_serve|site-packages)/[\w/]{1,200}\.py",\ line\ \d+,\ in\ [\w<>]+$
+    | \b(?:exo_cli|exo_kernels|exo_serve|site-packages)/[\w/]{1,200}\.py",\ line\ \d+,\ in\ [\w<>]+$
     | \b(?:Assertion|Attribute|Connection|Index|Key|OS|Overflow|Recursion|Runtime|Timeout|Type|Validation|Value)Error\b
     | \b(?:BrokenPipe|FileNotFound|Import|ModuleNotFound|Name|NotImplemented|Permission|ZeroDivision)Error\b
     | ^the\ runner\ handled\ this\ error\ and\ continued$

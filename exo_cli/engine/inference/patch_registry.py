@@ -57,17 +57,17 @@ PATCHES = {
     ),
     "kv_buffers": Patch(
         "mlx mlx-lm",
-        ".inference.mlx.cpu.sdpa.kv_buffers .inference.mlx.caches.snapshots",
+        ".inference.mlx.cpu.kv_buffers .inference.mlx.caches.snapshots",
         "Wraps `make_cache` and `update_and_fetch` to store float16, and advances caches through their private fields.",
     ),
     "encoder_attention": Patch(
         "mlx mlx-vlm",
-        ".inference.mlx.cpu.graph.encoder_replay .inference.mlx.vision.encoder",
+        ".inference.mlx.cpu.capture.encoder_replay .inference.mlx.vision.encoder",
         "Replaces attention in encoders, where MLX would hold gigabytes of scores at once.",
     ),
     "kernel_modules": Patch(
         "mlx mlx-lm",
-        ".inference.mlx.cpu.layers.linear .inference.mlx.cpu.graph.encoder_replay",
+        ".inference.mlx.cpu.layers.linear .inference.mlx.cpu.capture.encoder_replay",
         "Swaps the classes of loaded modules for multithreaded kernels.",
     ),
     "mtp_experts": Patch(
@@ -77,7 +77,7 @@ PATCHES = {
     ),
     "graph_capture": Patch(
         "mlx mlx-lm",
-        ".inference.mlx.cpu.graph.tracing .inference.mlx.cpu.graph.stand_ins .inference.mlx.cpu.graph.replay",
+        ".inference.mlx.cpu.capture.tracing .inference.mlx.cpu.capture.stand_ins .inference.mlx.cpu.capture.replay",
         "Traces with the experimental `export_function`, replacing norms, RoPE, attention and `all_sum` meanwhile.",
     ),
     "model_fixes": Patch(

@@ -208,7 +208,7 @@ def _has_cpu_kernels(backends: Backends) -> bool:
 
 @lru_cache
 def _has_int8_dot_products() -> bool:
-    """Return whether /proc/cpuinfo lists AVX2 or Arm's dot product, the minimum for `mlx.cpu.codegen.dot_products`."""
+    """Return whether /proc/cpuinfo lists AVX2 or Arm's dot product, the minimum for the kernels' `dot_products`."""
     cpu_flags = read_text(Path("/proc/cpuinfo")).split()
     return "avx2" in cpu_flags or "asimddp" in cpu_flags
 

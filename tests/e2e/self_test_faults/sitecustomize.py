@@ -29,7 +29,7 @@ def hide_other_hosts_files():
 
 def break_matmul():
     """Make the CPU kernels return 0 for one output in sixteen."""
-    from exo_cli.engine.inference.mlx.cpu.gemm import matmul
+    from exo_kernels.gemm import matmul
 
     initialize = matmul.WeightMatrix.__init__
 

@@ -27,7 +27,7 @@ def test_a_new_option_needs_only_its_declaration():
 
 @pytest.mark.long
 def test_an_option_is_named_in_few_files():
-    files = [path for package in ("exo_cli", "exo_serve") for path in (ROOT / package).rglob("*.py")]
+    files = [path for package in ("exo_cli", "exo_kernels", "exo_serve") for path in (ROOT / package).rglob("*.py")]
     # These choose a value that fits, instead of passing the option on.
     choosers = ("scheduler/placement_advice.py", "placement/reports.py", "protocol/rpc/*.py", "launch/*.py")
     choosers += ("rpc/recommendations.py", "batch/replicas.py", "handlers/ensure.py", "self_test/trials.py")

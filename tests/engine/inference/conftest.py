@@ -4,7 +4,7 @@ import mlx.core as mx
 import pytest
 
 from exo_cli.engine.inference.mlx.cpu import ops
-from exo_cli.engine.inference.mlx.cpu.codegen.saturation import has_saturated
+from exo_kernels.codegen.saturation import has_saturated
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -161,7 +161,7 @@ def compute_references(runner, rng, longest):
 
 def hide_features(names):
     """Make the JIT see a CPU without the features whose names contain any of `names`."""
-    from exo_cli.engine.inference.mlx.cpu.codegen.jit import host_features, llvm
+    from exo_kernels.codegen.jit import host_features, llvm
 
     features = llvm.get_host_cpu_features()
     features.update({feature: False for feature in features if any(name in feature for name in names)})
@@ -170,7 +170,7 @@ def hide_features(names):
 
 
 def require_capture():
-    from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
+    from exo_cli.engine.inference.mlx.cpu.capture.replay import ModelReplayer
 
     ModelReplayer._report = lambda _, error, **_options: sys.exit(f"a pass is not captured: {error!r}")
 
@@ -191,7 +191,7 @@ def load(folder, rank, borders, ring=None, addresses=None):
 
 
 def run_trials(folder, split, borders, rng):
-    from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import pool
+    from exo_kernels.runtime.thread_pool import pool
 
     unsplit, met, differences = load(folder, 0, (0, LAYERS))._leader.model_runner, Counter(), []
     pool.set_thread_count(1)

@@ -14,7 +14,7 @@ import numpy as np
 from exo_cli.engine.core.models.weight_files import get_text_config
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference import EngineConfig
-from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
+from exo_cli.engine.inference.mlx.cpu.capture.replay import ModelReplayer
 from exo_cli.engine.inference.mlx.engine import MlxEngine
 from exo_cli.engine.inference.mlx.parallel.ring import Ring
 from exo_cli.engine.runner.blas import blas_environment

@@ -13,7 +13,7 @@ from types import ModuleType
 
 import psutil
 
-_PACKAGES_ON_MACOS = {"exo_cli", "exo_serve", "platformdirs"}
+_PACKAGES_ON_MACOS = {"exo_cli", "exo_kernels", "exo_serve", "platformdirs"}
 _LIBSYSTEM = "/usr/lib/libSystem.B.dylib"
 _real_platform, _real_stat, _real_net_connections = sys.platform, os.stat, psutil.Process.net_connections
 

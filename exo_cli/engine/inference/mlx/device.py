@@ -182,7 +182,7 @@ def openblas_preloaded() -> bool:
 
 
 def has_cpu_kernels() -> bool:
-    """Whether the JIT-compiled kernels in `cpu.layers.linear` can be used."""
+    """Whether the JIT-compiled kernels of `exo_kernels` can be used."""
     return wants_cpu_kernels() and not on_gpu() and find_kernel_fault() is None
 
 
@@ -198,7 +198,7 @@ def find_kernel_fault() -> str | None:
     if find_spec("llvmlite") is None:
         return "llvmlite is not installed"
     try:
-        from exo_cli.engine.inference.mlx.cpu.codegen.jit import check_jit
+        from exo_cli.engine.inference.mlx.kernels import check_jit
 
         check_jit()
     except (ImportError, OSError, RuntimeError) as error:

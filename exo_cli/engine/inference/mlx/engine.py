@@ -26,8 +26,8 @@ from exo_cli.engine.inference import (
 from exo_cli.engine.inference.cache_salt import use_salt
 from exo_cli.engine.inference.health_check import MINIMAL_CHAT, is_suspect, run_request
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.cpu.codegen.saturation import check_kv_range
-from exo_cli.engine.inference.mlx.cpu.gemm.huge_pages import wait_for_huge_pages
+from exo_cli.engine.inference.mlx.cpu.huge_pages import wait_for_huge_pages
+from exo_cli.engine.inference.mlx.cpu.kv_range import check_kv_range
 from exo_cli.engine.inference.mlx.mode_checks import check_device
 from exo_cli.engine.inference.prefixes import PortableCache
 from exo_cli.engine.inference.text.structured_output import GrammarQueue
@@ -49,7 +49,7 @@ def import_libraries() -> None:
     """Import what loading any model needs. This must not compute, as MLX's threads inherit the shard's NUMA policy."""
     modules = ["cpu.ops", "loading.shard_loader", "generation.batching_check"]
     if device.has_cpu_kernels():
-        modules += ["cpu.graph.replay", "cpu.layers.layer_kernels", "cpu.layers.recurrence"]
+        modules += ["cpu.capture.replay", "cpu.layers.layer_kernels", "cpu.layers.recurrence"]
     for module in modules:
         import_module(f"{__package__}.{module}")
 
@@ -176,7 +176,7 @@ class MlxEngine:
 
     def precompile(self, should_stop: Cancelled) -> None:
         if self._config.instance.model_card.source == "gguf" and device.has_cpu_kernels():
-            from exo_cli.engine.inference.mlx.cpu.gemm.ggml_matrix import USUAL_FORMATS, precompile_formats
+            from exo_cli.engine.inference.mlx.kernels import USUAL_FORMATS, precompile_formats
 
             precompile_formats(USUAL_FORMATS, should_stop)
 

@@ -59,7 +59,7 @@ def _has_matrix(module: Any) -> bool:
 
 def check_instruction_set() -> None:
     """Report a CPU that is too old for the integer matmul kernels."""
-    from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import host_instruction_set
+    from exo_cli.engine.inference.mlx.kernels import host_instruction_set
 
     if host_instruction_set() is None:
         cause = "this CPU has neither AVX2 nor Arm's dot product instructions"

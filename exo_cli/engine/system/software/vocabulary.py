@@ -5,10 +5,9 @@ import errno
 import os
 import signal
 from functools import cache
-from pathlib import Path
 
-import exo_cli
 from exo_cli.engine.core.scrubbing import build_vocabulary
+from exo_cli.engine.system.software.build import SOURCE_FOLDERS
 
 
 @cache
@@ -16,5 +15,5 @@ def load_vocabulary() -> frozenset[str]:
     """Read the installed source, which takes a few tenths of a second."""
     texts = [*dir(builtins), *map(os.strerror, errno.errorcode)]
     texts += (f"{number.name} {signal.strsignal(number)}" for number in signal.Signals)
-    texts += (file.read_text("utf-8", "replace") for file in Path(exo_cli.__file__).parent.rglob("*.py"))
+    texts += (file.read_text("utf-8", "replace") for folder in SOURCE_FOLDERS for file in folder.rglob("*.py"))
     return build_vocabulary(texts)

@@ -68,7 +68,7 @@ def list_names(file):
 
 @pytest.mark.long
 def test_no_family_is_named_in_more_than_three_files():
-    files = {*ROOT.glob("exo_cli/**/*.py"), *ROOT.glob("exo_serve/**/*.py")}
+    files = {file for package in ("exo_cli", "exo_kernels", "exo_serve") for file in (ROOT / package).rglob("*.py")}
     files -= {TOKENIZER_NAMES, GENERATED_NAMES, *PROGRAM_NAMES}
     model_types = {name for family in FAMILIES for name in family.model_types}
     files_by_family = defaultdict(set)

@@ -10,10 +10,10 @@ from tokenizers import Tokenizer
 
 from exo_cli.engine.core.failure_causes import KV_OVERFLOW
 from exo_cli.engine.inference import GroupLostError
-from exo_cli.engine.inference.mlx.cpu.codegen.saturation import has_saturated
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Stop
 from exo_cli.engine.system.node_options import emulates_gpu
+from exo_kernels.codegen.saturation import has_saturated
 from tests.engine.inference.mlx.test_checkpoints import Server, write_model
 from tests.engine.inference.mlx.test_disk_cache import LONG
 from tests.engine.inference.rank_groups import ENCRYPTED, RunnerGroup

@@ -40,7 +40,7 @@ def test_a_seed_gives_the_same_tokens_on_every_device(monkeypatch, options):
 @pytest.mark.parametrize("size", [1, 37, 1000])
 def test_the_random_kernel_has_the_bits_of_mlx(size):
     pytest.importorskip("llvmlite")
-    from exo_cli.engine.inference.mlx.cpu.random_kernel import uniform_at
+    from exo_kernels.random_kernel import uniform_at
 
     seed, indices = (0xFEDCBA98 << 32) + 5, np.arange(size)[::-1]
     expected = np.array(mx.random.uniform(shape=(size,), key=mx.random.key(seed)))

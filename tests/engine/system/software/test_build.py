@@ -3,7 +3,7 @@
 import os
 import shutil
 
-from exo_cli.engine.system.software.build import Package
+from exo_cli.engine.system.software.build import SOURCE_FOLDERS, Package
 
 
 def write_package(root):
@@ -33,4 +33,13 @@ def test_upgrade_that_keeps_the_version_size_and_mtime_is_a_change(tmp_path):
 def test_removed_package_is_a_change(tmp_path):
     package = Package(write_package(tmp_path / "package"))
     shutil.rmtree(tmp_path / "package")
+    assert package.describe_change().endswith("the package was removed")
+
+
+def test_changed_or_removed_kernels_are_a_change(tmp_path):
+    folders = [write_package(tmp_path / folder.name) for folder in SOURCE_FOLDERS]
+    package = Package(*folders)
+    (tmp_path / "exo_kernels" / "sub" / "a.py").write_text("x = 22\n")
+    assert package.describe_change().endswith("is installed")
+    shutil.rmtree(tmp_path / "exo_kernels")
     assert package.describe_change().endswith("the package was removed")

@@ -1,4 +1,4 @@
-"""The format of a quantized KV cache, in MLX operations. `cpu/sdpa/kv_quantization.py` has the same steps as kernels.
+"""The format of a quantized KV cache, in MLX operations. `exo_kernels.sdpa.kv_quantization` has kernels for the same.
 
 Keys and values are rotated by a Hadamard matrix, which spreads outlying features over all the others (Ashkboos et al.,
 "QuaRot", 2024). Each group of features is then stored as unsigned levels and a float16 scale, and stands for
@@ -14,9 +14,7 @@ import mlx.core as mx
 import numpy as np
 
 from exo_cli.engine.core.models.layout import KV_GROUP_SIZE
-
-EXTREME_LEVELS = {4: (-7.0, -7.5, -8.0, -8.5), 8: (-125.0, -126.0, -127.0, -128.0)}
-"""By bits: where a group's feature of largest magnitude may fall. The choice with the least squared error wins."""
+from exo_cli.engine.inference.mlx.kernels import EXTREME_LEVELS, rotation_size
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -69,11 +67,6 @@ def pad_axis(x: mx.array, size: int, *, axis: int) -> mx.array:
     widths = [(0, 0)] * x.ndim
     widths[axis] = (0, size - x.shape[axis])
     return mx.pad(x, widths)
-
-
-def rotation_size(width: int) -> int:
-    """Return how many adjacent features are rotated together: the largest power of two that divides their number."""
-    return width & -width
 
 
 def rotate(x: mx.array) -> mx.array:

@@ -8,7 +8,7 @@ import mlx.core as mx
 
 from exo_cli.engine.core.models.layout import KV_GROUP_SIZE
 from exo_cli.engine.inference import patches
-from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx import device, kernels
 from exo_cli.engine.inference.mlx.caches.quantization import QuantizedArray, pad_axis, rotate
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
@@ -48,12 +48,8 @@ def quantized_attention(
     The cache is stored Hadamard-rotated, so the queries are rotated too and the result is rotated back.
     """
     if device.has_cpu_kernels():
-        from exo_cli.engine.inference.mlx.cpu.sdpa import attention, kv_quantization
-
-        out = attention.quantized_attention(
-            kv_quantization.rotate(queries), keys, values, scale=scale, mask=mask, sinks=sinks
-        )
-        return kv_quantization.rotate(out).astype(queries.dtype)
+        out = kernels.quantized_attention(kernels.rotate(queries), keys, values, scale=scale, mask=mask, sinks=sinks)
+        return kernels.rotate(out).astype(queries.dtype)
     if queries.shape[2] <= _MAX_UNFUSED_POSITIONS:  # Dequantizing the cache does not pay off for so few queries.
         out = _attend_packed(rotate(queries) * scale, keys, values, mask, sinks)
     else:

@@ -6,7 +6,7 @@ from typing import Any
 
 import mlx.core as mx
 
-from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx import device, kernels
 from exo_cli.engine.inference.mlx.caches.quantization import QuantizedArray, pad_axis, quantize
 from exo_cli.engine.inference.mlx.caches.quantized_attention import KV_SPLITS, install_quantized_attention
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
@@ -30,12 +30,9 @@ def quantize_kv_cache(model: Any, bits: int) -> None:
 def _quantize(x: mx.array, bits: int) -> tuple[mx.array, mx.array]:
     """Quantize keys or values. Return the integers, packed into uint32 words, and their float16 scales."""
     if device.has_cpu_kernels():
-        from exo_cli.engine.inference.mlx.cpu.codegen import jit
-        from exo_cli.engine.inference.mlx.cpu.sdpa import kv_quantization
-
-        cpu_has_float16_instructions = jit.converts_float16()
+        cpu_has_float16_instructions = kernels.converts_float16()
         if cpu_has_float16_instructions:  # The kernel needs them to write the scales.
-            return kv_quantization.quantize(x, bits)
+            return kernels.quantize(x, bits)
     return quantize(x, bits)
 
 

@@ -25,7 +25,7 @@ from exo_cli.engine.inference.mlx.caches.kv_cache import (
     keeps_all_positions,
 )
 from exo_cli.engine.inference.mlx.caches.quantized_cache import QuantizedCache
-from exo_cli.engine.inference.mlx.cpu.codegen.saturation import check_kv_range
+from exo_cli.engine.inference.mlx.cpu.kv_range import check_kv_range
 from exo_cli.engine.inference.mlx.device import release_heap
 from exo_cli.engine.inference.mlx.disk_cache.layers import Layers, find_files, load_layers, save_layers
 

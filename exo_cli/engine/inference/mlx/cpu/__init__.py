@@ -1,1 +1,1 @@
-"""JIT-compiled CPU kernels for the MLX engine."""
+"""Patches that make the models of mlx-lm and mlx-vlm run on the CPU kernels."""

@@ -14,6 +14,7 @@ import mlx.core as mx
 import numpy as np
 
 from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx import kernels
 from exo_cli.engine.inference.mlx.device import has_cpu_kernels, openblas_preloaded
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
@@ -65,8 +66,6 @@ def swiglu(gate: mx.array, x: mx.array) -> mx.array:
     """Compute mlx-lm's `swiglu`, using the JIT kernel when possible."""
     if not _can_use_kernel(gate, gate.size) or x.dtype != mx.float32:
         return gate * sigmoid(gate) * x
-    from exo_cli.engine.inference.mlx.cpu import kernels
-
     return kernels.swiglu(gate, x)
 
 
@@ -74,8 +73,6 @@ def rms_norm(x: mx.array, weight: mx.array | None, eps: float, **options: Any) -
     """Compute `mx.fast.rms_norm`, using the JIT kernel when possible."""
     if not _can_use_kernel(x, x.shape[-1]) or weight is None:
         return _mlx_rms_norm(x, weight, eps, **options)
-    from exo_cli.engine.inference.mlx.cpu import kernels
-
     return kernels.rms_norm(x, weight.astype(mx.float32), eps)
 
 
@@ -141,8 +138,6 @@ def attention(
 ) -> mx.array:
     """Replace MLX's attention. Queries are [B, n_heads, L, D]; keys and values are [B, n_kv_heads, S, D]."""
     if queries.dtype == mx.float32 and has_cpu_kernels():
-        from exo_cli.engine.inference.mlx.cpu.sdpa import attention as kernels
-
         return kernels.attention(queries, keys, values, scale=scale, mask=mask, sinks=options.get("sinks"))
     if queries.dtype != mx.float32 or options.get("sinks") is not None:
         return _mlx_attention(queries, keys, values, scale=scale, mask=mask, **options)

@@ -22,7 +22,7 @@ from exo_cli.engine.inference.model_files import load_model_config, load_model_j
 from exo_cli.engine.store.files import CONFIG, weight_files
 
 if TYPE_CHECKING:
-    from exo_cli.engine.inference.mlx.cpu.graph.encoder_replay import EncoderReplayer
+    from exo_cli.engine.inference.mlx.cpu.capture.encoder_replay import EncoderReplayer
 
 nn: Any = mlx.nn  # mlx.nn has no type annotations.
 _SUPPORTED_MODULES = ("Transformer", "Pooling", "Dense", "Normalize")
@@ -81,8 +81,8 @@ class EmbeddingModel:
 
     def use_cpu_kernels(self, threads: int) -> None:
         """Switch the network, which must be evaluated, to exo's kernels, and replay each pass as one program."""
-        from exo_cli.engine.inference.mlx.cpu.graph.encoder_replay import EncoderReplayer
-        from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import pool
+        from exo_cli.engine.inference.mlx.cpu.capture.encoder_replay import EncoderReplayer
+        from exo_cli.engine.inference.mlx.kernels import pool
 
         pool.max_spins = _MAX_SPINS
         self._replayer = EncoderReplayer()

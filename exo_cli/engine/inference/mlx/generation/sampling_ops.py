@@ -74,7 +74,7 @@ def gumbel_argmax(scores: Array, seed: int, vocab_size: int, token_ids: Array | 
     candidate_columns = np.flatnonzero(~cannot_win)
     candidate_ids = candidate_columns if token_ids is None else token_ids[candidate_columns]
     if device.has_cpu_kernels():
-        from exo_cli.engine.inference.mlx.cpu.random_kernel import uniform_at
+        from exo_cli.engine.inference.mlx.kernels import uniform_at
 
         uniform = uniform_at(seed, vocab_size, candidate_ids)
     else:

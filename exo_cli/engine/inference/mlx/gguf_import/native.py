@@ -19,12 +19,15 @@ from exo_cli.engine.core.models.gguf_header import Header
 from exo_cli.engine.core.models.gguf_mlx import Weight, plan_conversion
 from exo_cli.engine.core.models.weight_files import is_needed_by
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.cpu.codegen import dot_products
-from exo_cli.engine.inference.mlx.cpu.codegen.jit import aligned_zeros
-from exo_cli.engine.inference.mlx.cpu.gemm.ggml_formats import BLOCK_FORMATS
-from exo_cli.engine.inference.mlx.cpu.gemm.ggml_matrix import GgmlMatrix, precompile_formats
-from exo_cli.engine.inference.mlx.cpu.gemm.panel_format import PANEL_ROWS
+from exo_cli.engine.inference.mlx import kernels
 from exo_cli.engine.inference.mlx.gguf_import.reader import Array, TensorReader
+from exo_cli.engine.inference.mlx.kernels import (
+    BLOCK_FORMATS,
+    PANEL_ROWS,
+    GgmlMatrix,
+    aligned_zeros,
+    precompile_formats,
+)
 from exo_cli.engine.system.machine.resources import usable_cpu_count
 
 _CHUNK_BYTES, _MAX_THREADS = 1 << 20, 8
@@ -89,7 +92,7 @@ class NativeWeights:
             raise EngineError(message, "unsupported_model")
 
     def _read_blocks(self, weight: Weight) -> GgmlMatrix:
-        isa = dot_products.host_instruction_set()
+        isa = kernels.host_instruction_set()
         assert isa is not None, "only a CPU with int8 dot products loads native weights"
         matrix = GgmlMatrix(BLOCK_FORMATS[weight.tensor.type.name], weight.shape, isa, self._allocate)
         self._reader.visit_rows(weight, _count_chunk_rows(weight), matrix.store_rows)

@@ -134,9 +134,12 @@ def _forward_absorbed(module: Any, x: mx.array, mask: Any = None, cache: Any = N
     if module.has_kernels:  # The CPU kernels take both parts of the queries as one array.
         queries = mx.concatenate([queries, rope_queries], axis=-1)
     if uses_sparse_kernels:
-        from exo_cli.engine.inference.mlx.cpu.layers.sparse_attention import attend_to_selected
+        from exo_cli.engine.inference.mlx.cpu.kv_buffers import reserve_positions
+        from exo_cli.engine.inference.mlx.kernels import attend_to_selected
 
-        out = attend_to_selected(queries, latents, rope_keys, selected_keys, caches=cache, scale=module.scale)
+        out = attend_to_selected(
+            queries, latents, rope_keys, selected_keys, caches=cache, reserve=reserve_positions, scale=module.scale
+        )
     elif uses_dense_kernels:
         from exo_cli.engine.inference.mlx.cpu.layers.attention_layers import attend
 

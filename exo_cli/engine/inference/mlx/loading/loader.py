@@ -84,7 +84,7 @@ def has_gguf_kernels(precision: Precision) -> bool:
     """Return whether the CPU kernels can multiply GGUF blocks as stored, so that they need no conversion."""
     if not precision.fast_kernels:
         return False
-    from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import host_instruction_set
+    from exo_cli.engine.inference.mlx.kernels import host_instruction_set
 
     return host_instruction_set() is not None
 

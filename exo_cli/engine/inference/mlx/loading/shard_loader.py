@@ -55,7 +55,7 @@ from exo_cli.engine.system.machine.cpu_threads import rank_thread_count
 from exo_cli.engine.system.software.model_libraries import runs_on_mlx_vlm
 
 if TYPE_CHECKING:
-    from exo_cli.engine.inference.mlx.cpu.runtime.all_reduce import SocketAllReduce
+    from exo_cli.engine.inference.mlx.kernels import SocketAllReduce
     from exo_cli.engine.inference.mlx.parallel import StrategyModule
     from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, Ring
     from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
@@ -377,7 +377,7 @@ class ShardLoader:
     def _capture[Adapter: ModelAdapter](self, adapter: Adapter, model: object, path: Path) -> Adapter:
         """Return `adapter`, after making it record its forward passes as native programs if fast CPU kernels run."""
         if self.precision.fast_kernels and self.precision.float32_activations:
-            from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
+            from exo_cli.engine.inference.mlx.cpu.capture.replay import ModelReplayer
 
             ModelReplayer(adapter, model, self._all_reduce, self._fingerprint_weights(path)).install()
         return adapter
@@ -414,9 +414,9 @@ class ShardLoader:
             if adapter is not None:
                 adapter.attach(model)
             return False, compute_mode
+        from exo_cli.engine.inference.mlx.cpu.kv_buffers import use_float16_caches
         from exo_cli.engine.inference.mlx.cpu.layers.layer_kernels import install_layer_kernels
         from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
-        from exo_cli.engine.inference.mlx.cpu.sdpa.kv_buffers import use_float16_caches
 
         device.set_blas_threads(1)
         absorb_latent_attention(model, has_kernels=True)

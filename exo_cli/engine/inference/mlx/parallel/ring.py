@@ -30,7 +30,7 @@ from exo_cli.engine.inference import GroupLostError
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.caches.kv_cache import KVCacheStore, PromptCache
 from exo_cli.engine.inference.mlx.caches.rank_cache import RankCache, RankMethod
-from exo_cli.engine.inference.mlx.cpu.codegen.saturation import check_kv_range
+from exo_cli.engine.inference.mlx.cpu.kv_range import check_kv_range
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage, positions_to_rows, release_prefill_buffers
 from exo_cli.engine.inference.mlx.parallel.channels import Channel, MlxChannel, init_tcp_group
 from exo_cli.engine.inference.mlx.parallel.rank_timer import rank_timer
@@ -38,7 +38,7 @@ from exo_cli.engine.inference.mlx.vision.inputs import SHARED_FIELDS, ImageInput
 from exo_cli.engine.system.machine.resources import usable_cpu_count
 
 if TYPE_CHECKING:
-    from exo_cli.engine.inference.mlx.cpu.runtime.all_reduce import SocketAllReduce
+    from exo_cli.engine.inference.mlx.kernels import SocketAllReduce
 
 HiddenFuture = Callable[[], mx.array]
 """Blocks until the final hidden states [N, 1, D] of the positions that need logits are available."""
@@ -231,10 +231,10 @@ class Ring:
         """
         if self._tcp_addresses is None or not self.all_agree(is_usable):
             return None
-        from exo_cli.engine.inference.mlx.cpu.runtime.all_reduce import SocketAllReduce
+        from exo_cli.engine.inference.mlx.cpu.all_reduce import connect_all_reduce
 
         with self.guard_communication():
-            return SocketAllReduce.connect(self._tcp_addresses, self.rank, key, self.channel.all_agree)
+            return connect_all_reduce(self._tcp_addresses, self.rank, key, self.channel.all_agree)
 
     @contextmanager
     def guard_communication(self, peer_rank: int | None = None) -> Iterator[None]:

@@ -218,7 +218,7 @@ def _prepare_for_cpu(model: Any, threads: int) -> None:
     compute_in_float32(model)
     mx.eval(model.parameters())
     if device.has_cpu_kernels():
-        from exo_cli.engine.inference.mlx.cpu.graph.encoder_replay import EncoderReplayer
+        from exo_cli.engine.inference.mlx.cpu.capture.encoder_replay import EncoderReplayer
 
         model.cpu_replayer = EncoderReplayer()
         model.cpu_replayer.install(model, threads)

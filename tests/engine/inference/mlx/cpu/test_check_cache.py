@@ -8,12 +8,13 @@ import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
 from exo_cli.engine.inference import EngineConfig
-from exo_cli.engine.inference.mlx.cpu.codegen import jit, object_cache
-from exo_cli.engine.inference.mlx.cpu.graph import replay
-from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
+from exo_cli.engine.inference.mlx import kernels
+from exo_cli.engine.inference.mlx.cpu.capture import replay
+from exo_cli.engine.inference.mlx.cpu.capture.replay import ModelReplayer
 from exo_cli.engine.inference.mlx.loading.shard_loader import ShardLoader
 from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE
 from exo_cli.engine.system.software.build import BUILD_VARIABLE, running_package
+from exo_kernels.codegen import jit
 from tests.engine.inference.mlx.cpu.test_graph_replay import (
     CONFIGS,
     add_to_ordinary_path,
@@ -75,9 +76,9 @@ def test_other_weights_build_or_cpu_repeat_the_check(load, monkeypatch):
 
 
 def test_damaged_entry_only_repeats_the_check(load, monkeypatch):
-    written, write = [], object_cache.atomic_write
+    written, write = [], kernels.atomic_write
     load(weights="compiles the kernels")
-    monkeypatch.setattr(object_cache, "atomic_write", lambda *args, **kw: written.append(args[0]) or write(*args, **kw))
+    monkeypatch.setattr(kernels, "atomic_write", lambda *args, **kw: written.append(args[0]) or write(*args, **kw))
     load()
     [file] = written
     assert str(file.parent) == os.environ[KERNEL_CACHE_VARIABLE]

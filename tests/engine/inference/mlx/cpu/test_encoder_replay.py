@@ -13,8 +13,8 @@ import pytest
 
 from exo_cli.engine.inference.embedding.inputs import TokenizedInput
 from exo_cli.engine.inference.mlx.cpu import ops
-from exo_cli.engine.inference.mlx.cpu.graph import encoder_replay
-from exo_cli.engine.inference.mlx.cpu.graph.encoder_replay import EncoderReplayer
+from exo_cli.engine.inference.mlx.cpu.capture import encoder_replay
+from exo_cli.engine.inference.mlx.cpu.capture.encoder_replay import EncoderReplayer
 from exo_cli.engine.inference.mlx.embedding.model import EmbeddingModel
 from exo_cli.engine.inference.mlx.loading.loader import open_model_directory
 from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder

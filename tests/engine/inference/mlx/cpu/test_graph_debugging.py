@@ -7,11 +7,12 @@ import numpy as np
 import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
-from exo_cli.engine.inference.mlx.cpu.graph import replay
-from exo_cli.engine.inference.mlx.cpu.graph.dump import dump_program, format_program
-from exo_cli.engine.inference.mlx.cpu.runtime import all_reduce
-from tests.engine.inference.mlx.cpu import test_graph_primitives
+from exo_cli.engine.inference.mlx.cpu import all_reduce
+from exo_cli.engine.inference.mlx.cpu.capture import replay
+from exo_cli.engine.inference.mlx.cpu.capture.dump import dump_program
+from exo_kernels.graph.dump import format_program
 from tests.engine.inference.mlx.cpu.test_graph_replay import LAYERS, assert_same, insert, make_adapters, step
+from tests.kernels import test_graph_primitives
 
 pytestmark = pytest.mark.long
 

@@ -14,18 +14,18 @@ from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.fallbacks import list_fallbacks
 from exo_cli.engine.inference.mlx.caches.kv_cache import KVCacheStore
 from exo_cli.engine.inference.mlx.caches.quantized_cache import QuantizedCache, quantize_kv_cache
-from exo_cli.engine.inference.mlx.cpu.gemm import matmul
-from exo_cli.engine.inference.mlx.cpu.graph import replay
-from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
+from exo_cli.engine.inference.mlx.cpu.capture import replay
+from exo_cli.engine.inference.mlx.cpu.capture.replay import ModelReplayer
+from exo_cli.engine.inference.mlx.cpu.kv_buffers import use_float16_caches
 from exo_cli.engine.inference.mlx.cpu.layers import recurrence
 from exo_cli.engine.inference.mlx.cpu.layers.layer_kernels import install_layer_kernels
 from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
-from exo_cli.engine.inference.mlx.cpu.sdpa import attention, attention_blocks
-from exo_cli.engine.inference.mlx.cpu.sdpa.kv_buffers import use_float16_caches
 from exo_cli.engine.inference.mlx.loading.latent_attention import absorb_latent_attention
 from exo_cli.engine.inference.mlx.model_runner import GenericModel, LocalModelRunner, Stage, StageSpec, prune_to_stage
 from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+from exo_kernels.gemm import matmul
+from exo_kernels.sdpa import attention, attention_blocks
 from tests.engine.inference.mlx.test_rollback import CACHE_TYPES, run_random_rollbacks
 from tests.engine.inference.tiny_models import LAYERS
 from tests.support.tiers import sample

@@ -1,4 +1,4 @@
-from exo_cli.engine.inference.mlx.cpu.gemm.huge_pages import find_whole_pages
+from exo_cli.engine.inference.mlx.cpu.huge_pages import find_whole_pages
 
 MIB = 1 << 20
 

@@ -3,8 +3,8 @@
 import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
-from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import INSTRUCTION_SETS
-from exo_cli.engine.inference.mlx.cpu.codegen.jit import host_features
+from exo_kernels.codegen.dot_products import INSTRUCTION_SETS
+from exo_kernels.codegen.jit import host_features
 from tests.engine.inference.invariance import assert_invariant
 from tests.support.tiny_architectures import ALL_CONFIGS, write_tiny_model
 

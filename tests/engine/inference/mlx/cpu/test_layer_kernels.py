@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
-from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import pool
-from exo_cli.engine.inference.mlx.cpu.sdpa.kv_buffers import use_float16_caches
+from exo_cli.engine.inference.mlx.cpu.kv_buffers import use_float16_caches
 from exo_cli.engine.inference.mlx.loading.latent_attention import absorb_latent_attention
 from exo_cli.engine.inference.mlx.model_runner import StageSpec
+from exo_kernels.runtime.thread_pool import pool
 from tests.engine.inference.mlx.cpu import test_graph_replay as replay_tests
 from tests.engine.inference.mlx.cpu.test_graph_replay import assert_same, batch, chat, make_tokens, recurrence_kernels
 from tests.oracle import cases, runner

@@ -22,7 +22,7 @@ import mlx.nn as nn
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.inference.mlx.loading.loader import to_float32
 from exo_cli.engine.inference.mlx.cpu.layers import linear
-from exo_cli.engine.inference.mlx.cpu.gemm import matmul
+from exo_kernels.gemm import matmul
 
 matmul._MIN_TASK_MULTIPLIES = 1 << 12  # Split even small matrices across threads.
 switch_layers = import_model_module("switch_layers")

@@ -2,11 +2,11 @@
 
 import pytest
 
-from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import host_instruction_set
-from exo_cli.engine.inference.mlx.cpu.gemm import ggml_matrix
 from exo_cli.engine.runner.protocol import Assign
 from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE
 from exo_cli.engine.system.node_options import CPU_KERNELS_ENV
+from exo_kernels.codegen.dot_products import host_instruction_set
+from exo_kernels.gemm import ggml_matrix
 from tests.e2e.cluster import wait_until
 from tests.engine.runner.child_harness import RunnerProcess
 from tests.support.builders import make_card, make_instance

@@ -49,7 +49,7 @@ def connect_tls(size, own):
 
 
 def prepare_sum(all_reduce, buffer, repeats=1):
-    from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import ThreadPool
+    from exo_kernels.runtime.thread_pool import ThreadPool
 
     pool, rounds = ThreadPool(), all_reduce.plan(buffer) * repeats
     return lambda: pool.run(*rounds) or all_reduce.finish()
@@ -57,7 +57,7 @@ def prepare_sum(all_reduce, buffer, repeats=1):
 
 def connect_all_reduce(addresses):
     pytest.importorskip("llvmlite")
-    from exo_cli.engine.inference.mlx.cpu.runtime.all_reduce import SocketAllReduce
+    from exo_cli.engine.inference.mlx.cpu import all_reduce
 
     barrier, votes = threading.Barrier(len(addresses)), []
 
@@ -66,7 +66,7 @@ def connect_all_reduce(addresses):
         barrier.wait(60)
         return all(votes)
 
-    return on_all_ranks(len(addresses), lambda rank: SocketAllReduce.connect(addresses, rank, KEY, all_agree))
+    return on_all_ranks(len(addresses), lambda rank: all_reduce.connect_all_reduce(addresses, rank, KEY, all_agree))
 
 
 @pytest.mark.parametrize("dtype", [mx.float32, mx.float16, mx.bfloat16], ids=str)
@@ -204,11 +204,11 @@ def test_tensor_channel_hides_arrays_and_rejects_a_repeated_message(own):
 
 def prepare_sealed_sum(channel, buffer, repeats=1):
     pytest.importorskip("llvmlite")
-    from exo_cli.engine.inference.mlx.cpu.runtime import all_reduce
+    from exo_cli.engine.inference.mlx.cpu import all_reduce
 
     if (library := all_reduce.load_openssl()) is None:
         pytest.skip("this Python does not export OpenSSL")
-    return prepare_sum(all_reduce.SealedAllReduce(channel, library), buffer, repeats)
+    return prepare_sum(all_reduce.create_sealed_all_reduce(channel, library), buffer, repeats)
 
 
 @pytest.mark.parametrize("size", sample_first([2, 3]))

@@ -5,9 +5,8 @@ from typing import Any
 import mlx.core as mx
 
 from exo_cli.engine.inference import patches
-from exo_cli.engine.inference.mlx.cpu.runtime.operation import CaptureError, capture
-from exo_cli.engine.inference.mlx.cpu.sdpa.attention import attention
-from exo_cli.engine.inference.mlx.cpu.sdpa.cached_attention import cached_attention
+from exo_cli.engine.inference.mlx.cpu.kv_buffers import reserve_positions
+from exo_cli.engine.inference.mlx.kernels import CaptureError, attention, cached_attention, capture
 
 _CAPPED_MEMBERS = {"q_proj", "k_proj", "v_proj", "o_proj", "rope"}
 
@@ -34,7 +33,15 @@ def attend(
         if not is_mask_from_cache:
             raise CaptureError("attention with a mask that is not the cache's own")
         return cached_attention(
-            queries, keys, values, layer_cache, scale=scale, window=mask.window, softcap=softcap, is_latent=is_latent
+            queries,
+            keys,
+            values,
+            layer_cache,
+            reserve=reserve_positions,
+            scale=scale,
+            window=mask.window,
+            softcap=softcap,
+            is_latent=is_latent,
         )
     if layer_cache is not None:
         keys, values = layer_cache.update_and_fetch(keys, values)

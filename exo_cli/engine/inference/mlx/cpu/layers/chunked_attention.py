@@ -8,9 +8,9 @@ from typing import Any
 import mlx.core as mx
 
 from exo_cli.engine.inference import patches
-from exo_cli.engine.inference.mlx.cpu.graph.stand_ins import CausalMask
+from exo_cli.engine.inference.mlx.cpu.capture.stand_ins import CausalMask
 from exo_cli.engine.inference.mlx.cpu.layers.attention_layers import attend
-from exo_cli.engine.inference.mlx.cpu.runtime.operation import capture
+from exo_cli.engine.inference.mlx.kernels import capture
 
 _GLOBAL_INTERVAL = 4
 """Every fourth layer attends to all positions, and the others to those in the query's own chunk."""

@@ -1,0 +1,1 @@
+"""Kernels for recurrent layers: the gated delta rule, Mamba's scans and the causal convolution."""
