@@ -16,7 +16,7 @@ PAGES = [
     ROOT / "tests/README.md",
     *(
         page
-        for folder in ("docs", "bench", "examples", "exo_cli", "exo_serve")
+        for folder in ("docs", "bench", "examples", "exo_cli", "exo_kernels", "exo_serve")
         for page in ROOT.glob(f"{folder}/**/*.md")
     ),
 ]
