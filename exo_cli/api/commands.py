@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn, Protocol, cast
 import typer
 
 from exo_cli import __version__
-from exo_cli.config import chat_options, short_schemas
+from exo_cli.config import chat_options, prompt_templates, short_schemas
 from exo_cli.config.settings import option_source
 from exo_cli.engine.client import Client, consume_stream
 from exo_cli.engine.client.endpoint import CONNECT_TIMEOUT_SECONDS, RESPONSE_TIMEOUT_SECONDS, Endpoint, local_endpoint
@@ -124,6 +124,7 @@ __all__ = [
     "parse_json_line",
     "parse_keep_alive",
     "parse_serve_address",
+    "prompt_templates",
     "quote",
     "read_image",
     "read_lines",
@@ -587,7 +588,7 @@ def call_model_rpc[ResultT](host: Host, request: rpc.Request[ResultT, Any]) -> R
 
 def find_preset(host: Host, name: str | None, client: Client | None = None) -> JsonObject:
     """Return the preset that a model's name stands for, or {}. Without `client`, no node needs to run."""
-    if not name:
+    if not name or "/" in name:  # No preset is named like a repository or a path.
         return {}
     request = rpc.models(model=name)
     try:

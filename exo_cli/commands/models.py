@@ -59,7 +59,7 @@ ModelfileOption = Annotated[
 Replace = Annotated[bool, typer.Option("--replace", help="Overwrite an existing preset with this name.")]
 
 
-@with_option_flags(PresetOptions, chat_options.StoredOptions)
+@with_option_flags(PresetOptions, chat_options.StoredOptions, chat_options.TemplateOptions)
 def add(
     ctx: typer.Context,
     name: PresetNameArgument = None,
@@ -77,9 +77,14 @@ def add(
     Request parameters override the preset, which overrides the model's defaults. Options override --file or
     --modelfile, and both override a preset named by --from.
 
+    A template, labels or a schema make it a task for exo chat and exo batch. The preset keeps the content of each file
+    that an option names.
+
     To copy a preset to another node: exo models show NAME -o json | exo models add -f - --endpoint HOST:PORT
     """
     host = Host.of(ctx)
+    if [file, modelfile, *chat_options.list_input_files(flags)].count("-") > 1:
+        raise UsageError("only one option can read stdin (-)", "exo models add --help")
     if file is not None and modelfile is not None:
         raise UsageError("--file cannot be used with --modelfile", "exo models add --help")
     parsed_modelfile = None if modelfile is None else load_modelfile(modelfile, warn=host.console.info)
@@ -116,6 +121,8 @@ def _build_overrides(ctx: typer.Context, flags: JsonObject, params: JsonObject) 
         "system": chat_options.read_system_prompt(ctx),
         "stop": flags["stop"] or None,  # An empty list also counts as not given.
         "logit_bias": biases or None,
+        "prompt_template": chat_options.read_template(ctx, Host.of(ctx).console.note),
+        "json_schema": chat_options.build_json_schema(ctx),
     } | parse_option_flags(flags)
     sampling = chat_options.build_sampling_params(flags)
     if configured_keys := chat_options.list_configured_keys(ctx):
@@ -140,6 +147,7 @@ def _parse_preset_document(document: object) -> JsonObject:
             fields = cast("Mapping[str, Any]", item)
             keys = (*options_of(PresetOptions), "sampling", "logit_bias", "system", "stop", "messages")
             settings = {key: fields.get(key) for key in keys}
+            settings |= {key: fields[key] for key in chat_options.TASK_KEYS if key in fields}
             if isinstance(settings["sampling"], dict | None):
                 return {"name": name, "from": source, **settings}
         case _:

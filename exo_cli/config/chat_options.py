@@ -14,13 +14,14 @@ import typer
 from exo_cli.config.flag_parameters import build_annotation
 from exo_cli.config.flag_parameters import with_option_flags as with_option_flags
 from exo_cli.config.settings import implicit_options, option_source
-from exo_cli.config.short_schemas import build_field_schema, build_label_schema
+from exo_cli.config.short_schemas import build_field_schema, build_label_schema, list_labels
 from exo_cli.engine.core.errors import BadDataError, UsageError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import parse_logit_bias
 from exo_cli.engine.core.placement_options import PresetOptions, options_of
 from exo_cli.engine.core.sampling_options import SAMPLING_OPTIONS as SAMPLING_OPTIONS
 from exo_cli.engine.core.sampling_options import SamplingOptions
+from exo_cli.engine.store.parameters import TASK_KEYS as TASK_KEYS
 from exo_cli.engine.store.parameters import WHOLE_CONTEXT as WHOLE_CONTEXT
 from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
 
@@ -62,6 +63,18 @@ Tools = Annotated[
     str | None,
     typer.Option(metavar="FILE", help="JSON file of tool definitions (- for stdin). Tool calls print as JSON."),
 ]
+Template = Annotated[
+    str | None,
+    typer.Option(metavar="TEXT", help="Prompt, with {NAME} for the input, or for one of its columns or keys."),
+]
+TemplateFile = Annotated[str | None, typer.Option(metavar="FILE", help="Read the template from FILE (- for stdin).")]
+
+
+class TemplateOptions:
+    """The options that turn an input into a prompt. A preset can hold them."""
+
+    template: Template
+    template_file: TemplateFile
 
 
 class StoredOptions(SamplingOptions):
@@ -71,6 +84,10 @@ class StoredOptions(SamplingOptions):
     system_file: SystemFile
     stop: Stop
     logit_bias: LogitBias
+    labels: Labels
+    schema: ShortSchema
+    json_schema: JsonSchema
+    response_format: ResponseFormat
 
 
 class RequestOptions(StoredOptions):
@@ -78,10 +95,6 @@ class RequestOptions(StoredOptions):
 
     think: Think
     reasoning_effort: ReasoningEffort
-    labels: Labels
-    schema: ShortSchema
-    json_schema: JsonSchema
-    response_format: ResponseFormat
     tools: Tools
 
 
@@ -143,7 +156,14 @@ def _unwrap_tool(entry: object) -> JsonObject:
 SCHEMA_OPTIONS = ("response_format", "json_schema", "schema", "labels")
 """Each of these sets the request's `json_schema`."""
 JSON_OBJECT_SCHEMA = '{"type": "object"}'
-_PRESET_KEYS = {*SAMPLING_OPTIONS, *options_of(PresetOptions), "system", "stop", "logit_bias"}
+TEMPLATE_OPTIONS = ("template", "template_file")
+_PRESET_KEYS = {*SAMPLING_OPTIONS, *options_of(PresetOptions), *TASK_KEYS, "system", "stop", "logit_bias"}
+_OPTIONS_BY_KEY = {
+    "system": ("system", "system_file"),
+    "prompt_template": TEMPLATE_OPTIONS,
+    "json_schema": SCHEMA_OPTIONS,
+}
+"""The keys of a preset that any of several options can set."""
 
 
 def build_sampling_params(options: Mapping[str, Any]) -> JsonObject:
@@ -157,10 +177,12 @@ def build_sampling_params(options: Mapping[str, Any]) -> JsonObject:
 def list_configured_keys(ctx: typer.Context) -> set[str]:
     """Return the keys of a preset that the environment or a config file has set. A preset overrides these."""
     keys = {name for name in ctx.params if option_source(ctx, name)}
-    if "system_file" in keys:
-        keys.add("system")
-    if {"system", "system_file"} & (ctx.params.keys() - implicit_options(ctx).keys()):
-        keys.discard("system")
+    typed_options = ctx.params.keys() - implicit_options(ctx).keys()
+    for key, names in _OPTIONS_BY_KEY.items():
+        if typed_options.intersection(names):
+            keys.discard(key)
+        elif keys.intersection(names):
+            keys.add(key)
     return keys & _PRESET_KEYS
 
 
@@ -173,9 +195,16 @@ def list_preset_keys(preset: Mapping[str, Any]) -> set[str]:
     return keys & _PRESET_KEYS
 
 
+def add_preset_schema(params: JsonObject, preset: Mapping[str, Any]) -> JsonObject:
+    """Return request parameters with a preset's labels or schema, unless they have their own. Tools rule out labels."""
+    if not preset.get("json_schema") or ("tools" in params and list_labels(preset)):
+        return params
+    return {"json_schema": preset["json_schema"], **params}
+
+
 def list_input_files(options: Mapping[str, Any]) -> list[str | None]:
     """Return the values of the options that name a file, or `-` for stdin."""
-    return [options["system_file"], options["json_schema"], options["tools"]]
+    return [options["system_file"], options["json_schema"], options.get("tools"), options.get("template_file")]
 
 
 def build_request_options(ctx: typer.Context, warn: Callable[[str], None]) -> JsonObject:
@@ -184,8 +213,6 @@ def build_request_options(ctx: typer.Context, warn: Callable[[str], None]) -> Js
     Raises:
         ExoError: an option is invalid or its file cannot be read.
     """
-    from exo_cli.config.input_files import load_json
-
     options = _resolve_conflicts(ctx)
     params: JsonObject = {}
     if "" in (options["stop"] or ()):
@@ -195,19 +222,29 @@ def build_request_options(ctx: typer.Context, warn: Callable[[str], None]) -> Js
     if (effort := options["reasoning_effort"]) is not None:
         params.setdefault("think", True)
         params["reasoning_effort"] = effort
-    if options["response_format"] is not None:
-        params["json_schema"] = JSON_OBJECT_SCHEMA
     if options["tools"] is not None:
         params["tools"] = load_tools(options["tools"], warn)
     if options["logit_bias"]:
         params["logit_bias"] = [parse_logit_bias_option(bias, "exo chat") for bias in options["logit_bias"]]
+    if (schema := build_json_schema(ctx)) is not None:
+        params["json_schema"] = schema
+    return params
+
+
+def build_json_schema(ctx: typer.Context) -> str | None:
+    """Return the JSON schema that one of `SCHEMA_OPTIONS` sets, or None. Raises ExoError if it is invalid."""
+    from exo_cli.config.input_files import load_json
+
+    options = _resolve_conflicts(ctx)
+    if options["response_format"] is not None:
+        return JSON_OBJECT_SCHEMA
     if (file := options["json_schema"]) is not None:
         schema = load_json(file, "--json-schema", """echo '{"type": "object"}' | exo chat --json-schema - PROMPT""")
-        params["json_schema"] = json.dumps(schema, ensure_ascii=False)
+        return json.dumps(schema, ensure_ascii=False)
     for name, build_schema in (("labels", build_label_schema), ("schema", build_field_schema)):
         if options.get(name) is not None:  # A plugin's command may not have the option.
-            params["json_schema"] = json.dumps(build_schema(replace_invalid_utf8(options[name])), ensure_ascii=False)
-    return params
+            return json.dumps(build_schema(replace_invalid_utf8(options[name])), ensure_ascii=False)
+    return None
 
 
 def parse_logit_bias_option(text: str, command: str) -> tuple[int, float]:
@@ -225,7 +262,7 @@ def _resolve_conflicts(ctx: typer.Context) -> dict[str, Any]:
     options = dict(ctx.params)
     not_on_command_line = implicit_options(ctx)
     conflicts = [*combinations(SCHEMA_OPTIONS, 2), ("labels", "tools")]
-    if options["think"] is False:
+    if options.get("think") is False:
         conflicts.append(("reasoning_effort", "think"))
     flags = {param.name: param.opts[0] for param in ctx.command.params} | {"think": "--no-think"}
     for first, second in conflicts:
@@ -241,7 +278,21 @@ def _resolve_conflicts(ctx: typer.Context) -> dict[str, Any]:
 
 
 def read_system_prompt(ctx: typer.Context) -> str | None:
-    """Return the prompt from `--system` or `--system-file`, or None if neither is set.
+    """Return the prompt from `--system` or `--system-file`, or None if neither is set. Raises ExoError."""
+    return _read_text_option(ctx, "system")
+
+
+def read_template(ctx: typer.Context, warn: Callable[[str], None]) -> str | None:
+    """Return the template from `--template` or `--template-file`, or None if neither is set. Raises ExoError."""
+    template = _read_text_option(ctx, "template")
+    if template and template == ctx.params["template"] and "\\n" in template and "\n" not in template:
+        remedy = "for a line break, write $'a\\nb' in bash or zsh, or use --template-file"
+        warn(f"warning: \\n in the template reaches the model as a backslash and an n; {remedy}")
+    return template
+
+
+def _read_text_option(ctx: typer.Context, name: str) -> str | None:
+    """Return the text from `--NAME` or `--NAME-file`, or None if neither is set.
 
     An option on the command line overrides one from the settings. If both come from the settings, the file wins.
 
@@ -250,13 +301,13 @@ def read_system_prompt(ctx: typer.Context) -> str | None:
     """
     from exo_cli.config.input_files import read_text
 
-    text = ctx.params["system"]
-    file = ctx.params["system_file"]
+    text = ctx.params[name]
+    file = ctx.params[f"{name}_file"]
     not_on_command_line = implicit_options(ctx)  # the options that are unset or come from the settings
-    is_text_on_command_line = "system" not in not_on_command_line
-    is_file_on_command_line = "system_file" not in not_on_command_line
+    is_text_on_command_line = name not in not_on_command_line
+    is_file_on_command_line = f"{name}_file" not in not_on_command_line
     if is_text_on_command_line and is_file_on_command_line:
-        raise UsageError("--system cannot be used with --system-file", f"{ctx.command_path} --help")
+        raise UsageError(f"--{name} cannot be used with --{name}-file", f"{ctx.command_path} --help")
     if file is not None and not is_text_on_command_line:
-        return read_text(file, "--system-file").strip()
+        return read_text(file, f"--{name}-file").strip()
     return None if text is None else replace_invalid_utf8(text)

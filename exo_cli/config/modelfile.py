@@ -22,6 +22,7 @@ from exo_cli.engine.store.parameters import (
     KEYS,
     OLLAMA_NAMES,
     PARAMETERS,
+    TASK_KEYS,
     WHOLE_CONTEXT,
     Parameters,
     find_parameter,
@@ -235,7 +236,7 @@ def _list_parameters(item: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
             yield from ((key, _quote(text, prefers_bare=False)) for text in value)
         elif key == "logit_bias":
             yield from ((key, f"{token}={_format_number(bias)}") for token, bias in value)
-        elif key == "draft":
+        elif key in ("draft", *TASK_KEYS):
             yield key, _quote(value)
         else:
             is_whole_context = key == "repetition_context" and value == WHOLE_CONTEXT

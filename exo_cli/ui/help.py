@@ -41,7 +41,7 @@ _STRUCTURED_OUTPUT = "--labels --schema --json-schema --format --tools"
 OPTION_GROUPS = {
     "chat": {
         "Model options": "--model --place --start --keep-alive --timeout",
-        "Input options": "--file --image --system --system-file --stdin --interactive",
+        "Input options": "--file --image --template --template-file --system --system-file --stdin --interactive",
         "History options": "--continue --conversation --save-as --history",
         "Response options": "--stop --top-logprobs --raw --stats",
         "Structured output options": _STRUCTURED_OUTPUT,
@@ -79,7 +79,12 @@ OPTION_GROUPS = {
         "Export options": "--export --redact",
         "Log reading options": "--at --from --to --strict --skip-bad --skip-unknown",
     },
-    "models add": {"Response options": "--stop", "Sampling options": "--logit-bias"},
+    "models add": {
+        "Prompt options": "--template --template-file --system --system-file",
+        "Response options": "--stop",
+        "Structured output options": "--labels --schema --json-schema --format",
+        "Sampling options": "--logit-bias",
+    },
     "node start": {**_NODE_GROUPS, "Debugging options": "--record --chaos"},
     "node restart": {**_NODE_GROUPS, "Consistency options": "--vote --fsync", "Debugging options": "--record --chaos"},
     "node service install": {**_NODE_GROUPS, "Debugging options": "--record"},
@@ -94,7 +99,7 @@ COMMON_OPTIONS = {
     "batch": "--out --preview --model --template --labels --schema --max-tokens",
     "place": "--context --keep-alive --min-nodes --nodes --dry-run",
     "replay": "--why --node --events --timeline --html --export",
-    "models add": "--from --system --temperature --context --modelfile --replace",
+    "models add": "--from --system --template --labels --temperature --context --modelfile --replace",
     "node start": f"--detach {_COMMON_NODE_OPTIONS}",
     "node restart": _COMMON_NODE_OPTIONS,
     "node service install": f"--print --system {_COMMON_NODE_OPTIONS}",

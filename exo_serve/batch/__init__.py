@@ -18,8 +18,8 @@ from exo_cli.api import (
     catalog_name,
     chat_options,
     find_preset,
+    normalize_model_name,
     quote,
-    read_lines,
 )
 from exo_serve.batch.rows import HELP_HINT, MODELS_HINT, InputFormat, RowReader
 
@@ -28,7 +28,7 @@ _EMBEDDING_OPTIONS = ("dimensions", "prompt_name", "truncate")
 
 
 @app.command()
-@chat_options.with_option_flags(chat_options.RequestOptions)
+@chat_options.with_option_flags(chat_options.RequestOptions, chat_options.TemplateOptions)
 def batch(
     ctx: typer.Context,
     files: Annotated[
@@ -68,15 +68,6 @@ def batch(
     input_format: Annotated[
         InputFormat | None, typer.Option(help="Format of the input.", show_default="by its name and first line")
     ] = None,
-    template: Annotated[
-        str | None,
-        typer.Option(
-            metavar="TEXT",
-            help="Prompt, with {NAME} for a column or key.",
-            show_default="{prompt}, {line} or {text}",
-        ),
-    ] = None,
-    template_file: Annotated[str | None, typer.Option(metavar="FILE", help="Read the template from FILE.")] = None,
     model: Annotated[
         str | None,
         typer.Option(
@@ -116,26 +107,23 @@ def batch(
     the rows that are missing, failed or changed. A finished file is in input order, with one result or one error per
     row. The job yields to interactive requests. For OpenAI requests, the options are defaults.
 
+    The default template is that of a preset named by --model, else {prompt} for a column or key, {line} or {text}.
+
     In a folder, exo skips what is hidden, ignored by Git, possibly secret, empty or binary, and says so. Among
     several names, it skips what is ignored or possibly secret. A file that is named alone is always sent.
 
     Exit with code 12 if the input has a malformed row, and with code 7 if the file is finished but some rows failed.
     """
     host = Host.of(ctx)
-    if [*files, template_file, *chat_options.list_input_files(chat_flags)].count("-") > 1:
+    if [*files, *chat_options.list_input_files(chat_flags)].count("-") > 1:
         raise UsageError("only one argument or option can read stdin (-)", HELP_HINT)
     _check_output(ctx, out, delimiter, preview)
+    request_flags = chat_flags.keys() - set(chat_options.TEMPLATE_OPTIONS)
     for param in ctx.command.params:
-        if param.name in (chat_flags if embed else _EMBEDDING_OPTIONS) and _is_on_command_line(ctx, param.name):
+        if param.name in (request_flags if embed else _EMBEDDING_OPTIONS) and _is_on_command_line(ctx, param.name):
             flags = "/".join([*param.opts, *param.secondary_opts])
             raise UsageError(f"{flags} {'cannot be used with' if embed else 'requires'} --embed", HELP_HINT)
-    if template_file is not None:
-        if template is not None:
-            raise UsageError("--template cannot be used with --template-file", HELP_HINT)
-        template = "\n".join(text for _, text in read_lines(template_file)).strip()
-    elif template and "\\n" in template and "\n" not in template:
-        hint = Hint.advice("for a line break, write $'a\\nb' in bash or zsh, or use --template-file")
-        host.console.warning("\\n in the template reaches the model as a backslash and an n", hint)
+    template = chat_options.read_template(ctx, host.console.note)
     if encoding is not None:
         _check_encoding(encoding)
     if host.console.can_redraw and "-" not in files:  # The imports and opening a large workbook take a while.
@@ -146,19 +134,37 @@ def batch(
 
     chat_defaults = chat_options.build_request_options(ctx, host.console.note)
     chat_defaults |= {"sampling": chat_options.build_sampling_params(chat_flags), "stop": chat_flags["stop"] or []}
+    preset = find_preset(host, model and normalize_model_name(model))
+    configured_keys = chat_options.list_configured_keys(ctx)
+    preset_template = preset.get("prompt_template")
+    uses_preset_template = bool(preset_template) and (template is None or "prompt_template" in configured_keys)
+    if preset.get("json_schema") and "json_schema" in configured_keys:
+        chat_defaults.pop("json_schema", None)
     builder = RequestBuilder(
         model=model,
         find_default_model=cache(partial(_find_default_model, host, embeds=embed)),
         embeds=embed,
         system=chat_options.read_system_prompt(ctx),
-        chat_defaults=chat_defaults,
+        chat_defaults=chat_defaults if embed else chat_options.add_preset_schema(chat_defaults, preset),
         embedding_defaults={name: ctx.params[name] for name in _EMBEDDING_OPTIONS if ctx.params[name]},
-        list_overridden=cache(partial(_list_overridden, host, chat_options.list_configured_keys(ctx))),
+        list_overridden=cache(partial(_list_overridden, host, configured_keys.difference(chat_options.TASK_KEYS))),
     )
     host.interrupt_message = "interrupted; run the same command to continue"
     note_once = cache(host.console.note)
     lister = FileLister(encoding=encoding)
-    reader = RowReader(note_once, template, input_format, header, quotes, sheet, encoding, skip_bad, embed, lister)
+    reader = RowReader(
+        note=note_once,
+        template=preset_template if uses_preset_template else template or None,
+        input_format=input_format,
+        has_header=header,
+        quotes=quotes,
+        sheet=sheet,
+        encoding=encoding,
+        skips_bad=skip_bad,
+        embeds=embed,
+        lister=lister,
+        is_preset_template=uses_preset_template,
+    )
     job = Job(host, builder, ReplicaOptions(start, place, spread, has_model=bool(model)), lister, skips_bad=skip_bad)
     job.run(reader.read(files, out), out, delimiter, preview)
 

@@ -26,6 +26,7 @@ from exo_cli.api import (
     format_count,
     format_elapsed,
     lock_target,
+    prompt_templates,
     quote,
     rpc,
     short_schemas,
@@ -39,7 +40,6 @@ from exo_serve.batch.layout import Layout
 from exo_serve.batch.replicas import ReplicaOptions, identify_model, place_model, spread_replicas
 from exo_serve.batch.requests import RequestBuilder, RowRequest, suggest_more_room
 from exo_serve.batch.rows import HELP_HINT, SKIP_HINT, Row, strip_position
-from exo_serve.batch.template import format_value
 from exo_serve.instances import select_matches
 
 _DELIMITER_BY_SUFFIX = {".csv": ",", ".tsv": "\t", ".xlsx": None}
@@ -167,7 +167,7 @@ class Job:
         for request, result in self._index.iter_results():
             self._console.text(f"--- {request.row.position}\n")
             for label, value in request.describe(result):
-                text = format_value(value)
+                text = prompt_templates.format_value(value)
                 if len(text) > _MAX_PREVIEW_CHARACTERS:
                     half = _MAX_PREVIEW_CHARACTERS // 2
                     text = f"{text[:half]} [{len(text) - 2 * half} more characters] {text[-half:]}"

@@ -6,11 +6,10 @@ import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
-from exo_cli.api import JsonObject
+from exo_cli.api import JsonObject, prompt_templates
 from exo_serve.batch.formula_guard import add_guard
 from exo_serve.batch.requests import RowRequest
 from exo_serve.batch.rows import RESULT_COLUMNS
-from exo_serve.batch.template import format_value
 from exo_serve.batch.workbook import Cell, parse_number
 
 
@@ -59,7 +58,7 @@ class Layout:
 
     def _format_csv(self, values: Iterable[object], delimiter: str) -> bytes:
         """Format one record. Text that a spreadsheet would evaluate as a formula gets a leading apostrophe."""
-        texts = list(map(format_value, values))
+        texts = list(map(prompt_templates.format_value, values))
         cells = list(map(add_guard, texts))
         self.has_escaped_formula |= cells != texts
         self.has_replaced_nul |= any("\0" in text for text in texts)

@@ -21,12 +21,12 @@ from exo_cli.api import (
     JsonObject,
     UsageError,
     parse_json_line,
+    prompt_templates,
     quote,
     read_lines,
 )
 from exo_serve.batch.files import TARGET_BY_UNREADABLE_SUFFIX, read_picture
 from exo_serve.batch.formula_guard import remove_guard
-from exo_serve.batch.template import BoundTemplate, add_nested_fields, bind_template, format_value
 from exo_serve.batch.workbook import Cell, UncomputedFormula, read_sheets
 
 HELP_HINT = "exo batch --help"
@@ -125,6 +125,7 @@ class RowReader:
 
     The readers yield each non-blank row or its error, and raise ExoError if the rest of a file cannot be read.
     An option applies to all files, so with `has_several_files`, none is suggested as the cure for one of them.
+    A preset's template is meant for any input, so its only field may also stand for a line or a whole file.
     """
 
     note: Callable[[str], None]
@@ -138,6 +139,7 @@ class RowReader:
     embeds: bool = False
     lister: FileLister = field(default_factory=FileLister)
     has_several_files: bool = False
+    is_preset_template: bool = False
 
     def read(self, paths: Sequence[str], out: Path | None = None) -> Iterator[Row | BadDataError]:
         """Read files and folders."""
@@ -171,7 +173,7 @@ class RowReader:
 
     def _fail_if_marked(self, row: Row) -> Row:
         """Give a row its problem if one of its lines was unreadable."""
-        text = format_value(row.fields)
+        text = prompt_templates.format_value(row.fields)
         for mark, problem in ((_LONG_LINE, _LONG_LINE_PROBLEM), (_UNDECODABLE, f"not {self.encoding or 'UTF-8'} text")):
             if mark in text:
                 return row._replace(fields=json.loads(text.replace(mark, "\ufffd")), problem=problem)
@@ -232,7 +234,7 @@ class RowReader:
             case "jsonl":
                 return self._read_json(file, head, _strip_ends(lines))
             case "lines":
-                bound = bind_template(self.template or "{line}", ("line",))
+                bound = self._bind_text("line", ("line",))
                 if bound.unmatched:
                     raise self._template_error(Row(file, head[0][0], {"line": None}), bound.unmatched)
                 return (
@@ -241,13 +243,21 @@ class RowReader:
             case "files":
                 return [self._read_whole_file(file)]
 
+    def _bind_text(self, name: str, columns: tuple[str, ...]) -> prompt_templates.BoundTemplate:
+        """Bind the template to the columns of a line or a file, whose text is in the column `name`."""
+        template = self.template or f"{{{name}}}"
+        bound = prompt_templates.bind_template(template, columns)
+        if self.is_preset_template and bound.unmatched:
+            return prompt_templates.bind_sole_field(template, name) or bound
+        return bound
+
     def _read_whole_file(self, file: str) -> Row:
         """Read a text file or a picture as one row. Raises BadDataError only if the template is wrong."""
         row = Row(file, 1, {"file": file, "text": None})
         suffix = Path(file).suffix.lower()
         if target := TARGET_BY_UNREADABLE_SUFFIX.get(suffix):
             return row._replace(problem=f"cannot read {suffix[1:].upper()} files; convert it to {target}")
-        bound = bind_template(self.template or "{text}", tuple(row.fields))
+        bound = self._bind_text("text", tuple(row.fields))
         if bound.missing:
             raise self._template_error(row, bound.missing)
         try:
@@ -290,8 +300,10 @@ class RowReader:
             return "csv"
         if self.template is None or self._count_used_columns(("line",)):
             return "lines"
-        if self._count_used_columns(("file", "text")) and Path(file).suffix.lower() not in ("", ".txt"):
+        if not self._bind_text("text", ("file", "text")).unmatched and Path(file).suffix.lower() not in ("", ".txt"):
             return "files"  # A pattern such as *.md that matched only one.
+        if not self._bind_text("line", ("line",)).unmatched:
+            return "lines"
         return "csv"
 
     def _template_error(self, row: Row, placeholders: Iterable[str]) -> BadDataError:
@@ -302,7 +314,7 @@ class RowReader:
     def _reject(self, row: Row, reason: str) -> Row | BadDataError:
         return row._replace(problem=reason) if self.skips_bad else row_error(row.file, row.line, reason)
 
-    def _fill(self, row: Row, bound: BoundTemplate, values: JsonObject | None = None) -> Row:
+    def _fill(self, row: Row, bound: prompt_templates.BoundTemplate, values: JsonObject | None = None) -> Row:
         for text in bound.doubtful:
             self.note(f"warning: {text} is not a column, so it stays in the prompt as it is")
         for name in bound.columns:
@@ -335,8 +347,8 @@ class RowReader:
                 case {"custom_id": _, "url": _} if may_be_request:
                     yield self._reject(row, "body: an object is required")
                 case _:
-                    values = add_nested_fields(row.fields, template)
-                    bound = bind_template(template, tuple(values))
+                    values = prompt_templates.add_nested_fields(row.fields, template)
+                    bound = prompt_templates.bind_template(template, tuple(values))
                     n_unmatched.update(bound.unmatched)
                     yield self._fill(row, bound, values)
         if first_row and (unknown := [name for name, n in n_unmatched.items() if n == n_rows]):
@@ -480,7 +492,7 @@ class RowReader:
 
     def _count_used_columns(self, columns: tuple[str, ...]) -> int:
         """Return how many of the columns the template uses, or 0 if it needs another."""
-        bound = bind_template(self._table_template, columns)
+        bound = prompt_templates.bind_template(self._table_template, columns)
         return 0 if bound.missing else len(set(bound.columns))
 
     def _name_columns(self, cells: Sequence[str | Cell]) -> tuple[str, ...]:
@@ -488,7 +500,7 @@ class RowReader:
         if not self.has_header:
             return tuple(str(number) for number in range(1, len(cells) + 1))
         is_own = _is_own_header(cells)
-        names = [format_value(_get_field(cell, is_own=is_own)).strip() for cell in cells]
+        names = [prompt_templates.format_value(_get_field(cell, is_own=is_own)).strip() for cell in cells]
         counts = Counter(names)
         for index, name in enumerate(names):
             while not names[index] or counts[names[index]] > (names[index] == name):
@@ -498,7 +510,7 @@ class RowReader:
     def _header_error(self, file: str, record: Record) -> BadDataError:
         line, cells = record
         columns = self._name_columns(cells)
-        bound = bind_template(self._table_template, columns)
+        bound = prompt_templates.bind_template(self._table_template, columns)
         names = ", ".join(bound.unmatched)
         reason = f"no header has a column for {names}; this row has: {', '.join(columns)[:400]}"
         example = quote(f"Summarize: {{{columns[-1][:80]}}}")
@@ -538,7 +550,7 @@ class RowReader:
             names = columns[: max(n_named, n_filled)] if self.has_header else columns  # Drop trailing delimiters.
             stored = {name: cell for name, cell in zip(names, cells, strict=False) if isinstance(cell, Cell)}
             row = Row(file, line, dict(zip(names, values, strict=False)), cells=stored, delimiter=delimiter)
-            bound = bind_template(self._table_template, columns)
+            bound = prompt_templates.bind_template(self._table_template, columns)
             shown = {name: stored[name].to_prompt(formats_all_numbers=is_own) for name in stored.keys() & bound.columns}
             yield self._fill(row, bound, row.fields | shown)
 
@@ -560,7 +572,9 @@ def _get_field(cell: str | Cell, *, is_own: bool = False) -> object:
 
 def _count_until_blank(values: Iterable[object]) -> int:
     """Return the number of values without the blank ones at the end."""
-    return max((number for number, value in enumerate(values, 1) if format_value(value).strip()), default=0)
+    return max(
+        (number for number, value in enumerate(values, 1) if prompt_templates.format_value(value).strip()), default=0
+    )
 
 
 def _may_be_merged(cells: Sequence[object], delimiter: str, width: int) -> bool:

@@ -11,8 +11,17 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 
-from exo_cli.api import BadDataError, ConflictError, ExoError, Hint, NotFoundError, UsageError, open_atomic, quote
-from exo_serve.batch.template import format_value
+from exo_cli.api import (
+    BadDataError,
+    ConflictError,
+    ExoError,
+    Hint,
+    NotFoundError,
+    UsageError,
+    open_atomic,
+    prompt_templates,
+    quote,
+)
 
 MAX_ROWS = 1 << 20
 _MAX_CELL_CHARACTERS = 32_767
@@ -193,7 +202,7 @@ def write_workbook(path: Path, rows: Iterable[Iterable[Cell]]) -> int:
             for value, number_format in row:
                 loses_digits = isinstance(value, int | float) and not abs(value) < 1e15
                 if isinstance(value, str | list | dict) or loses_digits:
-                    text = format_value(value).encode(errors="replace").decode()
+                    text = prompt_templates.format_value(value).encode(errors="replace").decode()
                     not_in_xml = "[\0-\x08\x0b-\x1f\ufffe\uffff]|_(?=x[0-9A-Fa-f]{4}_)"
                     text = re.sub(not_in_xml, lambda match: f"_x{ord(match[0]):04X}_", text)
                     n_shortened += len(text) > _MAX_CELL_CHARACTERS

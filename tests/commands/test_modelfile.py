@@ -46,6 +46,8 @@ SETTINGS = {
     "kv_bits": st.sampled_from([4, 8]),
     "draft": MODEL | st.just("lookup"),
     "adapter": MODEL,
+    "prompt_template": TEXT,
+    "json_schema": st.dictionaries(TEXT, TEXT, max_size=2).map(json.dumps),
 }
 EVERYTHING = '''FROM org/tiny
 SYSTEM """Say "hi".

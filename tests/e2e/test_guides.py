@@ -34,7 +34,7 @@ def run_example(desk, tmp_path):
 
 def test_presets_guide(run_example, tmp_path):
     (tmp_path / "brief.txt").write_text("Be brief.")
-    add_and_chat, copy = extract_blocks("guides/presets.md", "sh")
+    add_and_chat, _task, copy = extract_blocks("guides/presets.md", "sh")
     assert "Why is the sky blue?" in run_example(add_and_chat).out
     run_example(copy)
     assert run_example("exo show brief:v2 --system").out.strip() == "Be brief."

@@ -178,8 +178,8 @@ class FakeNode:
             self._send(connection, {"hello": self.hello})
             for line in lines:
                 frame = json.loads(line)
-                # On a terminal, `exo chat` first asks what is placed. Most of its tests are not about that.
-                if frame.get("method") not in _DEFAULTS or self._find_method(frame["method"]):
+                # On a terminal, `exo chat` first asks what is placed and looks for a preset. Most tests ignore that.
+                if frame.get("method") not in {*_DEFAULTS, "models"} or self._find_method(frame["method"]):
                     self.requests.append(frame)
                 if "method" in frame:
                     threading.Thread(target=self._handle_request, args=(connection, frame), daemon=True).start()

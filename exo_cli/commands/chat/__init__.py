@@ -129,7 +129,7 @@ app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
 
 @app.command(cls=FileListCommand)
-@chat_options.with_option_flags(chat_options.RequestOptions)
+@chat_options.with_option_flags(chat_options.RequestOptions, chat_options.TemplateOptions)
 def chat(
     ctx: typer.Context,
     prompt: Annotated[
@@ -167,6 +167,8 @@ def chat(
     name. In a folder, it skips what is hidden, ignored by Git, possibly secret or not text. Among several names, what
     Git ignores is skipped too, and a possible secret is an error. A file that is named alone is always sent.
 
+    Each prompt fills the {NAME} of a --template, or of a preset's. Several names take the keys of a JSON object.
+
     Conversations are saved, and exo history lists them. If neither stdin, stdout nor stderr is a terminal, that takes
     --history or --save-as. With --conversation NAME --save-as NAME, a conversation is continued, or started if it does
     not exist. When one outgrows the context, the model no longer sees its oldest turns.
@@ -197,6 +199,7 @@ def chat(
         stats=stats,
         raw=raw,
         shows_reasoning=not hide_thinking,
+        template=chat_options.read_template(ctx, host.console.note),
         new_name=save_as,
         keep_alive_seconds=parse_keep_alive(keep_alive),
         request_options=chat_options.build_request_options(ctx, host.console.note),

@@ -9,7 +9,7 @@ from pathlib import Path
 from exo_cli.api import BadStateError, ExoError, Hint, Host
 from exo_cli.cmdutil.chat_store import SavedChat, open_store
 from exo_cli.commands.chat.session import Conversation, apply_defaults
-from exo_cli.config.chat_options import SAMPLING_OPTIONS, SCHEMA_OPTIONS
+from exo_cli.config.chat_options import SAMPLING_OPTIONS, SCHEMA_OPTIONS, TEMPLATE_OPTIONS
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.system.home.paths import ensure_dir
@@ -24,15 +24,22 @@ _SETTING_TYPES: dict[str, type | tuple[type, ...]] = {
     "think": bool,
     "reasoning_effort": str,
     "json_schema": str,
+    "prompt_template": str,
 }
 """The settings that are saved. Tools are not, because a later turn cannot return their results."""
-_CONFLICTING_OPTIONS = {"think": ("reasoning_effort",), "reasoning_effort": ("think",), "json_schema": SCHEMA_OPTIONS}
+_CONFLICTING_OPTIONS = {
+    "think": ("reasoning_effort",),
+    "reasoning_effort": ("think",),
+    "json_schema": SCHEMA_OPTIONS,
+    "prompt_template": TEMPLATE_OPTIONS,
+}
 _RECAP_COLUMNS = 79
 
 
 def collect_settings(conversation: Conversation) -> JsonObject:
     """Return the settings that a continued conversation keeps."""
     settings = {**conversation.sampling, "stop": conversation.stop or None, **conversation.request_options}
+    settings["prompt_template"] = conversation.template
     return {key: settings[key] for key in _SETTING_TYPES if settings.get(key) is not None}
 
 
@@ -126,6 +133,7 @@ def restore_snapshot(
         conversation.sampling.pop(key, None)
         conversation.request_options.pop(key, None)
     conversation.stop = []
+    conversation.template = None
     _restore_settings(conversation, initial.get("settings", {}), cli_options=())
     conversation.chosen_keys = set()
     configured_prompt = "".join(message["content"] for message in initial["messages"])

@@ -484,12 +484,12 @@ def _set_parameter(repl: Repl, argument: str) -> str:
 def _set_format(repl: Repl, argument: str) -> str:
     if argument != "json":
         raise UsageError("the only format is json", "/set format json")
-    repl.conversation.request_options["json_schema"] = JSON_OBJECT_SCHEMA
+    repl.conversation.choose_setting("json_schema", JSON_OBJECT_SCHEMA)
     return "JSON mode on"
 
 
 def _unset_format(repl: Repl, _argument: str) -> str:
-    repl.conversation.request_options.pop("json_schema", None)
+    repl.conversation.choose_setting("json_schema", None)
     return "JSON mode off"
 
 

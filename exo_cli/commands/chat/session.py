@@ -26,6 +26,7 @@ from exo_cli.cmdutil.chat_store import SavedChat
 from exo_cli.cmdutil.transcript import is_transcript
 from exo_cli.commands.chat.images import find_image_paths
 from exo_cli.config.input_files import read_image
+from exo_cli.config.prompt_templates import fill_template
 from exo_cli.config.short_schemas import add_instruction, list_labels, parse_label
 from exo_cli.engine.client import Client, consume_stream
 from exo_cli.engine.core.hints import Hint, quote
@@ -48,6 +49,8 @@ class Conversation:
     has what the command line and the config have set. `new_name` is given at the next save. `on_answer` receives a
     usable answer before its output ends, and returns the ID under which it is saved. `defaults` has the settings from
     the config, which a preset overrides, except for the `chosen_keys` that a session or a saved chat has set.
+    `preset` is what the model's name stood for at the last request. Its template and schema apply unless `template` and
+    `request_options` have their own.
     """
 
     model: str | None
@@ -61,6 +64,8 @@ class Conversation:
     unanswered_prompt: JsonObject | None = None
     requested_model: str | None = None
     request_options: JsonObject = field(default_factory=dict[str, object])
+    template: str | None = None
+    preset: JsonObject = field(default_factory=dict[str, object])
     served_model: str | None = None
     raw: bool = False
     pending_images: list[JsonObject] = field(default_factory=list[JsonObject])
@@ -78,6 +83,7 @@ class Conversation:
     n_omitted: int = 0
     writer: AnswerWriter | None = None
     _deadline: float | None = None
+    _unfilled_prompt: JsonObject | None = None
 
     @property
     def system_messages(self) -> list[JsonObject]:
@@ -94,6 +100,13 @@ class Conversation:
     @property
     def system_prompt(self) -> str:
         return "\n".join(str(message["content"]) for message in self.system_messages)
+
+    @property
+    def request_params(self) -> JsonObject:
+        """The `request_options`, with the preset's labels or schema."""
+        if "json_schema" in self.chosen_keys:
+            return self.request_options
+        return chat_options.add_preset_schema(self.request_options, self.preset)
 
     def start_over(self, messages: list[JsonObject]) -> None:
         """Replace the messages with those of another conversation, which leaves the saved one as it is."""
@@ -119,17 +132,28 @@ class Conversation:
         if images:
             message["images"] = images
         self.messages.append(message)
+        self._unfilled_prompt = message
+
+    def apply_template(self) -> None:
+        """Put a new prompt into the template, once. Raises BadDataError if it does not fit."""
+        template = self.preset.get("prompt_template") if self.template is None else self.template
+        prompt = self.messages[-1]
+        if template and prompt is self._unfilled_prompt:
+            prompt["content"] = fill_template(template, prompt["content"])
+            self._unfilled_prompt = None
 
     def set_system_prompt(self, text: str) -> None:
         self.messages = [{"role": "system", "content": text}, *self.dialogue]
 
     def set_setting(self, key: str, value: Any) -> None:
-        """Set the system prompt, the stop sequences, or a sampling or request option. None unsets it."""
+        """Set the system prompt, the template, the stop sequences, or a sampling or request option. None unsets it."""
         options = self.sampling if key in chat_options.SAMPLING_OPTIONS else self.request_options
         if key == "system" and value:
             self.set_system_prompt(value)
         elif key == "system":
             self.messages = self.dialogue
+        elif key == "prompt_template":
+            self.template = value
         elif key == "stop":
             self.stop = value or []
         elif value is None:
@@ -176,11 +200,14 @@ def choose_model(host: Host, client: Client, conversation: Conversation) -> None
 
 
 def apply_defaults(host: Host, client: Client | None, conversation: Conversation) -> None:
-    """Use the config's defaults for the settings that the model's preset leaves open, and unset the others."""
-    if keys := conversation.defaults.keys() - conversation.chosen_keys:
-        preset_keys = chat_options.list_preset_keys(find_preset(host, conversation.model, client))
-        for key in keys:
-            conversation.set_setting(key, None if key in preset_keys else conversation.defaults[key])
+    """Look up the model's preset. Use the config's defaults for what it leaves open, and unset the others."""
+    keys = conversation.defaults.keys() - conversation.chosen_keys
+    if client is None and not keys:  # Without a node, the lookup is slow. The next request repeats it.
+        return
+    conversation.preset = find_preset(host, conversation.model, client)
+    preset_keys = chat_options.list_preset_keys(conversation.preset)
+    for key in keys:
+        conversation.set_setting(key, None if key in preset_keys else conversation.defaults[key])
 
 
 def require_model(host: Host, client: Client, conversation: Conversation) -> rpc.Instance:
@@ -340,12 +367,14 @@ def _omit_messages(host: Host, conversation: Conversation, count: int, reason: s
 def _stream_response_once(host: Host, client: Client, conversation: Conversation, *, may_place: bool) -> str:
     """Send the chat request, print the response as it streams, and return its text."""
     apply_defaults(host, client, conversation)
+    conversation.apply_template()
+    params = conversation.request_params
     remaining_seconds = conversation.remaining_seconds
     truncation: JsonObject = {"truncate": True} if len(conversation.dialogue) > 1 else {}
     stream = client.stream(
         rpc.chat(
             model=conversation.model,
-            messages=add_instruction(_select_messages(host, conversation), conversation.request_options),
+            messages=add_instruction(_select_messages(host, conversation), params),
             sampling=conversation.sampling,
             stop=conversation.stop,
             timeout_seconds=remaining_seconds,
@@ -353,17 +382,17 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
             client=PRODUCT,
             user_id=f"session {os.getsid(0)}",  # Fair scheduling treats all commands of a terminal as one user.
             report_progress=host.console.can_redraw or None,
-            **conversation.request_options,
+            **params,
             **truncation,
         ),
         deadline_seconds=remaining_seconds,
     )
-    is_markdown = not conversation.raw and "json_schema" not in conversation.request_options
+    is_markdown = not conversation.raw and "json_schema" not in params
     writer = AnswerWriter(
         host.console, conversation.format, markdown=is_markdown, shows_reasoning=conversation.shows_reasoning
     )
     conversation.writer = writer
-    labels = list_labels(conversation.request_options)
+    labels = list_labels(params)
     label_chunks = list[rpc.GenerationEvent]()
 
     def handle_event(event: rpc.GenerationEvent) -> None:
@@ -448,7 +477,7 @@ def _to_option_error(error: ExoError, conversation: Conversation) -> ExoError:
     """Rewrite a validation error such as "json_schema.type: ..." as "--json-schema: ...". Return others as is."""
     field_path, _, reason = error.message.partition(": ")
     option, _, _ = field_path.partition(".")
-    is_chat_option = option == "stop" or option in conversation.request_options
+    is_chat_option = option == "stop" or option in conversation.request_params
     if is_chat_option and isinstance(error, UsageError) and not error.hints:
         return UsageError(f"--{option.replace('_', '-')}: {reason}", "exo chat --help", code=error.code)
     return error
@@ -485,7 +514,7 @@ def _explain_unusable_truncation(item: rpc.Generation, writer: AnswerWriter, con
         return "no answer"
     if item.get("cut_by") == "loop":
         return "incomplete answer"
-    if "json_schema" in conversation.request_options:
+    if "json_schema" in conversation.request_params:
         return "incomplete JSON"
     if "tools" in conversation.request_options:  # A call that is cut off arrives as text.
         return "a tool call may be incomplete"
@@ -510,7 +539,8 @@ def _remember_model(host: Host, conversation: Conversation, served_model: str | 
     """Record which model responds, and save the user's name for it as the default for the next chat."""
     conversation.served_model = served_model
     name = conversation.requested_model
-    if not name or name.startswith("i-"):  # An instance ID (i-...) is useless after its deletion.
+    is_task = any(conversation.preset.get(key) for key in chat_options.TASK_KEYS)  # It suits no other prompt.
+    if not name or is_task or name.startswith("i-"):  # An instance ID (i-...) is useless after its deletion.
         name = str(served_model)
     save_last_model(host, name)
 

@@ -14,7 +14,9 @@ WHOLE_CONTEXT = 1 << 30
 OLLAMA_NAMES = {key: option.ollama_name for key, option in SAMPLING_OPTIONS.items() if option.ollama_name}
 OLLAMA_NAMES["context_tokens"] = "num_ctx"
 _ENGINE_PARAMETERS = [key for key in options_of(EngineOptions) if key != "adapter"]  # ADAPTER is an instruction.
-PARAMETERS = ("context_tokens", *SAMPLING_OPTIONS, "stop", "logit_bias", *_ENGINE_PARAMETERS)
+TASK_KEYS = ("prompt_template", "json_schema")
+"""The settings that `exo chat` and `exo batch` apply to their input. The node only stores them."""
+PARAMETERS = ("context_tokens", *SAMPLING_OPTIONS, "stop", "logit_bias", *_ENGINE_PARAMETERS, *TASK_KEYS)
 KEYS = {key: key for key in PARAMETERS} | {name: key for key, name in OLLAMA_NAMES.items()}
 KEYS["context"] = "context_tokens"
 _REPEATABLE = ("stop", "logit_bias", "messages")
@@ -147,9 +149,9 @@ def parse_value(key: str, name: str, text: str) -> tuple[str, object]:
         if name.lower() not in _ROLES:
             raise ValueError("expected the role system, user or assistant")
         return "messages", {"role": name.lower(), "content": text}
-    if not text and key not in {"system", "template"}:
+    if not text and key not in {"system", "template", "prompt_template"}:
         raise ValueError("the value is missing")
-    if key in {"system", "template", "from", "adapter", "draft"}:
+    if key in {"system", "template", "from", "adapter", "draft", *TASK_KEYS}:
         return key, text
     if key in SAMPLING_OPTIONS:
         return parse_sampling_parameter(key, text)

@@ -3,6 +3,7 @@
 This module never inspects the model that a preset refers to.
 """
 
+import json
 import os
 import re
 import tempfile
@@ -10,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal, Self
 
-from pydantic import Field, ValidationError
+from pydantic import Field, ValidationError, field_validator
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import BadDataError, UsageError, format_validation_error
@@ -21,7 +22,7 @@ from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.options_model import OptionsModel
 from exo_cli.engine.core.placement_options import PresetOptions
 from exo_cli.engine.core.sampling import Sampling
-from exo_cli.engine.core.tasks import MAX_STOP_STRINGS, Bias, ChatMessage, ChatParams, StopString
+from exo_cli.engine.core.tasks import MAX_SCHEMA_CHARS, MAX_STOP_STRINGS, Bias, ChatMessage, ChatParams, StopString
 from exo_cli.engine.system.home.paths import ensure_dir
 
 _MAX_FILE_BYTES = 1 << 20
@@ -38,7 +39,8 @@ class Preset(OptionsModel, FrozenModel, PresetOptions):
     """An alias for `model` (any name that `exo place` accepts) with a minimum context length.
 
     `sampling`, `logit_bias`, `stop` and `system` are defaults for requests that do not set them, and `messages` follow
-    the system prompt. The inherited options apply when the preset is placed.
+    the system prompt. The inherited options apply when the preset is placed. `exo chat` and `exo batch` apply
+    `prompt_template` and `json_schema`, which also stands for labels.
     """
 
     name: str
@@ -48,6 +50,16 @@ class Preset(OptionsModel, FrozenModel, PresetOptions):
     system: str | None = Field(default=None, max_length=100_000)
     stop: tuple[StopString, ...] | None = Field(default=None, max_length=MAX_STOP_STRINGS)
     messages: tuple[PresetMessage, ...] | None = None
+    prompt_template: str | None = Field(default=None, max_length=100_000)
+    json_schema: str | None = Field(default=None, max_length=MAX_SCHEMA_CHARS)
+
+    @field_validator("json_schema")
+    @classmethod
+    def _check_json(cls, text: str | None) -> str | None:
+        with suppress(ValueError, RecursionError):
+            if text is None or isinstance(json.loads(text), dict):
+                return text
+        raise ValueError("must be a JSON object")
 
     @classmethod
     def of_model(cls, card: ModelCard) -> Self | None:

@@ -25,6 +25,7 @@ from exo_cli.engine.rpc.names import find_preset, resolve_model_source, serves_m
 from exo_cli.engine.store.go_template import list_phrases
 from exo_cli.engine.store.name_suggestions import resolve_tagged_name
 from exo_cli.engine.store.ollama_settings import is_custom_template
+from exo_cli.engine.store.parameters import TASK_KEYS
 from exo_cli.engine.store.presets import Preset, validate_preset_name
 from exo_cli.engine.store.progress import emit_progress
 
@@ -207,7 +208,7 @@ def describe_settings(preset: Preset) -> rpc.Empty:
         "sampling": preset.sampling.model_dump(exclude_none=True) or None,
         "logit_bias": preset.logit_bias,
         "system": preset.system,
-        **preset.model_dump(mode="json", include={"stop", "messages"}, exclude_none=True),
+        **preset.model_dump(mode="json", include={"stop", "messages", *TASK_KEYS}, exclude_none=True),
     }
     return cast("rpc.Empty", settings)
 

@@ -694,6 +694,8 @@ class Model(ModelCopy, BaseModelName, total=False):
     system: str | None
     stop: list[str]
     messages: list[JsonObject]
+    prompt_template: str
+    json_schema: str
     verified: list[str]
     damaged: list[str]
     unknown: list[str]

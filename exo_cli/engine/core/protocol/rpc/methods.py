@@ -507,6 +507,8 @@ class PresetParams(items.BaseModelName, total=False):
     system: Any
     stop: Any
     messages: Any
+    prompt_template: Any
+    json_schema: Any
     template: str | None
     context: Any
     context_tokens: Any

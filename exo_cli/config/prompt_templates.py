@@ -3,10 +3,13 @@
 import json
 import re
 import unicodedata
+from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
-from exo_cli.api import JsonObject
+from exo_cli.engine.core.errors import BadDataError
+from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.lib.json_values import JsonObject
 
 
 class BoundTemplate(NamedTuple):
@@ -67,6 +70,44 @@ def bind_template(template: str, columns: tuple[str, ...]) -> BoundTemplate:
                 bound.doubtful.append(match[0])
     bound.texts[-1] += template[position:]
     return bound
+
+
+def list_fields(template: str) -> tuple[str, ...]:
+    """Return the distinct names in a template's placeholders."""
+    bound = bind_template(template, ())
+    names = [placeholder.strip("{}") for placeholder in bound.missing or bound.doubtful]
+    return tuple({_normalize(name): name for name in names}.values())
+
+
+def bind_sole_field(template: str, column: str) -> BoundTemplate | None:
+    """Match a template's only field to `column`, whatever its name. Return None if it has no field, or several."""
+    fields = list_fields(template)
+    if len(fields) != 1:
+        return None
+    bound = bind_template(template, fields)
+    return bound._replace(columns=[column] * len(bound.columns))
+
+
+def fill_template(template: str, text: str) -> str:
+    """Return the prompt for a chat's `text`, which fills the only field, or follows a template that has none.
+
+    Several fields take the keys of a JSON object. Raises BadDataError if `text` is none, or lacks a key.
+    """
+    if bound := bind_sole_field(template, "text"):
+        return bound.render({"text": text}) or text
+    fields = list_fields(template)
+    if not fields:
+        return f"{''.join(bind_template(template, ()).texts)}\n\n{text}"
+    values: JsonObject = {}
+    with suppress(ValueError, RecursionError):
+        if isinstance(document := json.loads(text), dict):
+            values = add_nested_fields(document, template)
+    bound = bind_template(template, tuple(values))
+    if bound.unmatched:
+        example = json.dumps(dict.fromkeys(fields, "..."), ensure_ascii=False)
+        hints = Hint.advice(f"send a JSON object, such as {example}"), Hint.advice("--template '' turns it off")
+        raise BadDataError(f"the template has no value for {', '.join(bound.unmatched)}", *hints)
+    return bound.render(values) or "".join(bound.texts)
 
 
 def add_nested_fields(fields: JsonObject, template: str) -> JsonObject:
