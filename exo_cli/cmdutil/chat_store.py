@@ -22,6 +22,7 @@ from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.system.home.paths import ensure_dir, is_missing
 from exo_cli.engine.system.software.installation import upgrade_command
+from exo_cli.schemas.documents import TokenCounts
 
 LARGE_STORE_BYTES = 1 << 30
 INPUT_HISTORY_FILE = "chat-history.json"
@@ -41,14 +42,19 @@ _MIGRATIONS = (
     )""",
     # In `conversations`, a unique name would make REPLACE delete another conversation.
     "CREATE TABLE names (id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE)",
+    "CREATE TABLE token_counts (id INTEGER PRIMARY KEY, usage TEXT NOT NULL)",
 )
 """One SQL statement each. `PRAGMA user_version` counts those that a database has had, so only append to them."""
-_SELECT = "SELECT id, revision, updated_at, is_session, snapshot, name FROM conversations LEFT JOIN names USING (id)"
+_SELECT = """SELECT id, revision, updated_at, is_session, snapshot, name, usage
+FROM conversations LEFT JOIN names USING (id) LEFT JOIN token_counts USING (id)"""
 _NAME = re.compile(r"[^\W\d][\w.-]{0,63}")
 
 
 class SavedChat(NamedTuple):
-    """A stored conversation. `snapshot` has its `messages`, `model` and any `settings`."""
+    """A stored conversation. `snapshot` has its `messages`, `model` and any `settings`.
+
+    `usage` has the token counts of each answer, or None where they are unknown, as for an interrupted one.
+    """
 
     id: int
     revision: int
@@ -56,6 +62,7 @@ class SavedChat(NamedTuple):
     is_session: bool
     snapshot: JsonObject
     name: str | None = None
+    usage: Sequence[TokenCounts | None] = ()
 
 
 class ChatStore:
@@ -106,11 +113,19 @@ class ChatStore:
 
     def _select(self, clauses: str, *parameters: object) -> Iterator[SavedChat]:
         rows = self._database.execute(f"{_SELECT} {clauses}", parameters)
-        for chat_id, revision, updated_at, is_session, snapshot, name in rows:
-            yield SavedChat(chat_id, revision, updated_at, bool(is_session), json.loads(snapshot), name)
+        for chat_id, revision, updated_at, is_session, content, name, counts in rows:
+            snapshot = json.loads(content)
+            usage = fit_usage(json.loads(counts or "[]"), snapshot["messages"])
+            yield SavedChat(chat_id, revision, updated_at, bool(is_session), snapshot, name, usage)
 
     def save(
-        self, snapshot: JsonObject, previous: SavedChat | None, *, is_session: bool, updated_at: float | None = None
+        self,
+        snapshot: JsonObject,
+        previous: SavedChat | None,
+        *,
+        is_session: bool,
+        usage: Sequence[TokenCounts | None] = (),
+        updated_at: float | None = None,
     ) -> SavedChat:
         """Replace `previous`, or add a conversation if that has changed meanwhile."""
         content = _encode(json.dumps(snapshot, ensure_ascii=False))
@@ -127,20 +142,24 @@ class ChatStore:
         row = (reused_id, revision, updated_at, is_session, folded_text, content)
         self._database.execute("REPLACE INTO conversations VALUES (?, ?, ?, ?, ?, ?)", row)
         chat_id = self._query_number("SELECT last_insert_rowid()")
+        usage = fit_usage(usage, snapshot["messages"])
+        self._database.execute("REPLACE INTO token_counts VALUES (?, ?)", (chat_id, json.dumps(usage)))
         if previous and chat_id != previous.id:
             self._warn(f"conversation {previous.id} was changed elsewhere, so this one continues as {chat_id}")
         size_bytes = self._query_number("PRAGMA page_count") * self._query_number("PRAGMA page_size")
         if not previous and size_bytes > LARGE_STORE_BYTES:
             self._warn(f"warning: the history takes {format_bytes(size_bytes)}; exo history rm deletes conversations")
-        return SavedChat(chat_id, revision, updated_at, is_session, snapshot, name)
+        return SavedChat(chat_id, revision, updated_at, is_session, snapshot, name, usage)
 
     def delete(self, chat_id: int) -> None:
         self._database.execute("DELETE FROM conversations WHERE id = ?", (chat_id,))
         self._database.execute("DELETE FROM names WHERE id = ?", (chat_id,))
+        self._database.execute("DELETE FROM token_counts WHERE id = ?", (chat_id,))
 
     def clear(self) -> int:
         """Delete all conversations, and return their number."""
         self._database.execute("DELETE FROM names")
+        self._database.execute("DELETE FROM token_counts")
         return self._database.execute("DELETE FROM conversations").rowcount
 
     def _query_number(self, query: str, *parameters: object) -> int:
@@ -160,6 +179,25 @@ class ChatStore:
             if all(saved.snapshot != snapshot for saved in self._select("WHERE updated_at = ?", updated_at)):
                 self.save(snapshot, None, is_session=file.name == _OLD_SESSION_FILE, updated_at=updated_at)
         file.unlink(missing_ok=True)
+
+
+def fit_usage(usage: Sequence[TokenCounts | None], messages: Sequence[JsonObject]) -> list[TokenCounts | None]:
+    """Return one entry of `usage` for each answer among `messages`, with None for those that it lacks."""
+    n_answers = sum(message.get("role") == "assistant" for message in messages)
+    return [*usage[:n_answers], *[None] * (n_answers - len(usage))]
+
+
+def get_unsaved_marker(host: Host, *, has_terminal: bool) -> Path:
+    """Return the file that exists while the last chat is unsaved. A job's marker does not stop a person."""
+    return host.paths.state / ("unsaved-chat" if has_terminal else "unsaved-job")
+
+
+def read_unsaved_marker(host: Host) -> str | None:
+    """Return None if the last turn was saved, or else the ID of the conversation that it continued, or ""."""
+    try:
+        return get_unsaved_marker(host, has_terminal=host.console.has_terminal).read_text(errors="replace")
+    except OSError:
+        return None
 
 
 def _encode(text: str) -> bytes:

@@ -12,8 +12,19 @@ from typing import Annotated
 
 import typer
 
-from exo_cli.api import FailedError, HeadersOption, Host, OutputOption, UsageError, catalog_name, quote
-from exo_cli.cmdutil.chat_store import INPUT_HISTORY_FILE, SavedChat, open_store
+from exo_cli.api import (
+    BadStateError,
+    FailedError,
+    HeadersOption,
+    Hint,
+    Host,
+    NotFoundError,
+    OutputOption,
+    UsageError,
+    catalog_name,
+    quote,
+)
+from exo_cli.cmdutil.chat_store import INPUT_HISTORY_FILE, SavedChat, open_store, read_unsaved_marker
 from exo_cli.cmdutil.transcript import format_markdown
 from exo_cli.config.settings import implicit_options
 from exo_cli.engine.core.lib.units import format_count
@@ -39,6 +50,12 @@ def _format_model(item: Item) -> str:
     return re.sub(r"^/.*/", "…/", catalog_name(item["model"] or "-"))
 
 
+def _format_tokens(item: Item) -> str:
+    """Return the length of all answers, as far as it is known."""
+    counts = [usage["tokens"] for usage in item["usage"] if usage]
+    return str(sum(counts)) if counts else "-"
+
+
 _CONVERSATION = Kind(
     "Conversation",
     "conversation",
@@ -49,8 +66,12 @@ _CONVERSATION = Kind(
         Column("UPDATED", lambda item: item["updated_at"][:16].replace("T", " ")),
         Column("MODEL", _format_model, elastic=True, role=Role.MODEL),
         Column("TURNS", field_formatter("turns"), wide=True),
+        Column("TOKENS", _format_tokens, wide=True),
     ),
 )
+ConversationArgument = Annotated[
+    str | None, typer.Argument(metavar="CONVERSATION", help="ID or name.", show_default="the newest")
+]
 LastOption = Annotated[
     int, typer.Option("--last", "-n", metavar="N", min=0, max=10**9, help="List the newest N, or all for 0.")
 ]
@@ -159,6 +180,7 @@ def _summarize(saved: SavedChat, words: Sequence[str] = ()) -> Conversation:
         "model": saved.snapshot.get("model"),
         "turns": len(prompts),
         "excerpt": " ".join(text[:_EXCERPT_CHARACTERS].split()),
+        "usage": list(saved.usage),
     }
     if saved.name:
         summary["name"] = saved.name
@@ -166,13 +188,7 @@ def _summarize(saved: SavedChat, words: Sequence[str] = ()) -> Conversation:
 
 
 @app.command()
-def show(
-    ctx: typer.Context,
-    conversation: Annotated[
-        str | None, typer.Argument(metavar="CONVERSATION", help="ID or name.", show_default="the newest")
-    ] = None,
-    output: OutputOption = None,
-) -> None:
+def show(ctx: typer.Context, conversation: ConversationArgument = None, output: OutputOption = None) -> None:
     """Print a conversation."""
     host = Host.of(ctx)
     with open_store(host) as store:
@@ -184,6 +200,24 @@ def show(
     host.console.text(format_markdown(saved.snapshot["messages"]))
     if host.console.on_terminal:
         host.console.info(f"to continue it: exo chat --conversation {saved.id}")
+
+
+@app.command()
+def answer(ctx: typer.Context, conversation: ConversationArgument = None) -> None:
+    """Print only the last answer of a conversation.
+
+    Without CONVERSATION, exit with code 7 if the last chat was not saved, instead of printing an older answer.
+    """
+    host = Host.of(ctx)
+    with open_store(host) as store:
+        saved = store.find(conversation)
+    if conversation is None and read_unsaved_marker(host) is not None:
+        hint = Hint(f"exo history answer {saved.id}", "prints the newest answer that was saved")
+        raise BadStateError("the last chat was not saved", hint)
+    answers = [message["content"] for message in saved.snapshot["messages"] if message["role"] == "assistant"]
+    if not answers:
+        raise NotFoundError(f"conversation {saved.name or saved.id} has no answer", "exo history")
+    host.console.text(answers[-1].removesuffix("\n") + "\n")
 
 
 @app.command()

@@ -101,8 +101,19 @@ class Chat(Completion):
     logprobs: NotRequired[JsonObject]
 
 
+class TokenCounts(TypedDict):
+    """An answer's `tokens`, with its reasoning, and those of its prompt, of which `cached_tokens` were in the cache."""
+
+    prompt_tokens: int
+    cached_tokens: int
+    tokens: int
+
+
 class Conversation(TypedDict):
-    """A saved chat. `excerpt` is from its first prompt or a search's match. Lists omit `messages` and `settings`."""
+    """A saved chat. `excerpt` is from its first prompt or a search's match. Lists omit `messages` and `settings`.
+
+    `usage` has an entry for each answer, which is null if it was interrupted, loaded from a file or saved by 0.9.0.
+    """
 
     id: int
     name: NotRequired[str]
@@ -110,5 +121,6 @@ class Conversation(TypedDict):
     model: str | None
     turns: int
     excerpt: str
+    usage: list[TokenCounts | None]
     messages: NotRequired[list[JsonObject]]
     settings: NotRequired[JsonObject]

@@ -121,6 +121,7 @@ EXAMPLES = {
         "Find an old answer": "exo history search sourdough",
         "Print that conversation": "exo history show 12",
         "Continue it": "exo chat --conversation 12",
+        "Keep the last answer": "exo history answer > answer.md",
     },
     "run": {
         "Start an interactive session": "exo run qwen3-4b",

@@ -298,7 +298,7 @@ def _warn_if_model_name(host: Host, words: Sequence[str]) -> None:
 
 def _end_exchange(host: Host, conversation: Conversation, history: bool, is_saved: bool, answer: str) -> int | None:
     """Add a single prompt's answer, and return the conversation's ID if that is saved."""
-    conversation.messages.append({"role": "assistant", "content": answer})
+    conversation.add_answer(answer)
     previous = conversation.saved
     if is_saved:
         save_chat(host, conversation, is_session=False)

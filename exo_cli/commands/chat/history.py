@@ -4,10 +4,9 @@ import json
 import time
 from collections.abc import Collection
 from contextlib import suppress
-from pathlib import Path
 
 from exo_cli.api import BadStateError, ExoError, Hint, Host
-from exo_cli.cmdutil.chat_store import SavedChat, open_store
+from exo_cli.cmdutil.chat_store import SavedChat, get_unsaved_marker, open_store, read_unsaved_marker
 from exo_cli.commands.chat.session import Conversation, apply_defaults
 from exo_cli.config.chat_options import SAMPLING_OPTIONS, SCHEMA_OPTIONS, TEMPLATE_OPTIONS
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -63,7 +62,9 @@ def save_chat(host: Host, conversation: Conversation, *, is_session: bool) -> No
     """Save the messages, model and settings. A failure is only a warning."""
     try:
         with open_store(host, writes=True) as store:
-            saved = store.save(build_snapshot(conversation), conversation.saved, is_session=is_session)
+            saved = store.save(
+                build_snapshot(conversation), conversation.saved, is_session=is_session, usage=conversation.usage
+            )
             if conversation.new_name:
                 try:
                     saved = store.rename(saved, conversation.new_name)
@@ -77,30 +78,21 @@ def save_chat(host: Host, conversation: Conversation, *, is_session: bool) -> No
     conversation.new_name = None
     for has_terminal in (True, False):
         with suppress(OSError):
-            _unsaved_marker_path(host, has_terminal=has_terminal).unlink()
-
-
-def _unsaved_marker_path(host: Host, *, has_terminal: bool) -> Path:
-    """Return the file that exists while the last chat is unsaved. A job's marker does not stop a person."""
-    return host.paths.state / ("unsaved-chat" if has_terminal else "unsaved-job")
+            get_unsaved_marker(host, has_terminal=has_terminal).unlink()
 
 
 def mark_unsaved(host: Host, conversation: Conversation) -> None:
     """Record that the last turn was not saved, with the ID of the conversation that it continued, if any."""
     with suppress(OSError, ExoError):
         ensure_dir(host.paths.state)
-        path = _unsaved_marker_path(host, has_terminal=host.console.has_terminal)
+        path = get_unsaved_marker(host, has_terminal=host.console.has_terminal)
         path.touch(mode=0o600)
         path.write_text(str(conversation.saved.id) if conversation.saved else "")
 
 
 def check_last_chat_is_saved(host: Host, newest: SavedChat, typed_options: Collection[str]) -> None:
     """Raise BadStateError if `--continue` would skip the last chat. Beside --[no-]history, that is only a warning."""
-    try:
-        continued_id = _unsaved_marker_path(host, has_terminal=host.console.has_terminal).read_text(errors="replace")
-    except OSError:
-        return
-    if continued_id == str(newest.id):
+    if read_unsaved_marker(host) in (None, str(newest.id)):
         return
     message = f"the last chat was not saved; the newest one for --continue is {newest.id}"
     if "history" in typed_options:  # This caller chooses what to save, and may interleave unsaved chats.
@@ -117,6 +109,7 @@ def resume_chat(host: Host, conversation: Conversation, saved: SavedChat, typed_
     host.console.note(f"resumed conversation {saved.name or saved.id} with {count} from {age}")
     restore_snapshot(host, conversation, saved.snapshot, typed_options)
     conversation.saved = saved
+    conversation.usage = list(saved.usage)
 
 
 def restore_snapshot(

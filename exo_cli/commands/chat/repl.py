@@ -45,9 +45,11 @@ from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.store.parameters import find_parameter, parse_sampling_parameter
 from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
 from exo_cli.ui.console import sanitize, should_use_color
+from exo_cli.ui.table import truncate
 
 _MULTILINE_DELIMITER = '"""'
 _PROMPT = "> "
+_EXCERPT_COLUMNS = 40
 
 
 @dataclass(slots=True)
@@ -201,7 +203,7 @@ def _run_turn(repl: Repl, typed_text: str = "", *, keeps_partial: bool = True) -
         attach_named_images(host, client, conversation, typed_text)
         response = _stream_with_reconnect(host, client, conversation)
         repl.gate.is_open = False  # Disable Ctrl-C for the rest of this turn, so that a complete response is kept.
-        conversation.messages.append({"role": "assistant", "content": response})
+        conversation.add_answer(response)
     except KeyboardInterrupt:
         _report_unfinished_load(host, default_interrupt_message)
         # The stream may have stopped mid-frame. Reconnecting cancels the request and resets the framing.
@@ -310,6 +312,33 @@ def _regenerate(repl: Repl, _argument: str) -> None:
         # The failed turn moved the prompt to `unanswered_prompt`. Undo that, since the old response answers the prompt.
         conversation.messages = saved_messages
         conversation.unanswered_prompt = None
+
+
+def _undo(repl: Repl, argument: str) -> str:
+    if argument:
+        raise UsageError(f"unexpected argument {argument!a:.40}", Hint("/undo", "removes one exchange each time"))
+    prompt = repl.conversation.remove_last_turn()
+    if prompt is None:
+        return "nothing to undo"
+    excerpt = truncate(" ".join(prompt["content"][:1000].split()), _EXCERPT_COLUMNS)
+    return f"removed the last exchange: {excerpt}"
+
+
+def _show_or_set_name(repl: Repl, argument: str) -> str | None:
+    """Return the conversation's name, or rename it. One without any prompt gets the name at its first save."""
+    conversation = repl.conversation
+    if not argument:
+        return conversation.new_name or (conversation.saved and conversation.saved.name) or "no name set"
+    if not repl.save_history:
+        raise UsageError("only a saved conversation can have a name", Hint("/set history", "saves this one"))
+    with open_store(repl.host) as store:
+        store.check_name(argument, conversation.saved)
+    conversation.new_name = argument
+    if conversation.saved or conversation.dialogue:
+        save_chat(repl.host, conversation, is_session=True)
+        if conversation.saved is None or conversation.saved.name != argument:  # The save has warned.
+            return None
+    return f"named {argument}; to continue it later: exo chat --conversation {argument}"
 
 
 def _clear_history(repl: Repl, _argument: str) -> str:
@@ -531,12 +560,14 @@ class SlashCommand(NamedTuple):
 
 SLASH_COMMANDS = {
     "/again": SlashCommand("", "regenerate the last response", _regenerate),
+    "/undo": SlashCommand("", "remove the last prompt and its response", _undo),
+    "/name": SlashCommand("[NAME]", "show or set the conversation's name in exo history", _show_or_set_name),
     "/clear": SlashCommand("", "start a new conversation", _clear_history),
     "/system": SlashCommand("[TEXT]", "show or set the system prompt", _show_or_set_system_prompt),
     "/model": SlashCommand("[NAME]", "show the model, or continue with another", _show_or_switch_model),
     "/file": SlashCommand("FILE...", "attach files, folders or patterns to the next prompt", _attach_file),
     "/image": SlashCommand("FILE", "attach an image to the next prompt", _attach_image),
-    "/save": SlashCommand("FILE", "save the conversation", _save_conversation),
+    "/save": SlashCommand("FILE", "save the conversation to a file", _save_conversation),
     "/load": SlashCommand("FILE", "load a conversation", _load_conversation),
     "/resume": SlashCommand("[ID]", "return to the last session, or to one in exo history", _resume_conversation),
     "/set": SlashCommand("...", "change a setting of this session", partial(_list_subcommands, "/set")),

@@ -22,7 +22,7 @@ from exo_cli.api import (
     chat_options,
     find_preset,
 )
-from exo_cli.cmdutil.chat_store import SavedChat
+from exo_cli.cmdutil.chat_store import SavedChat, fit_usage
 from exo_cli.cmdutil.transcript import is_transcript
 from exo_cli.commands.chat.images import find_image_paths
 from exo_cli.config.input_files import read_image
@@ -35,6 +35,7 @@ from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.limits import MAX_INPUT_IMAGES, MAX_REQUEST_BYTES
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.home.paths import ensure_dir
+from exo_cli.schemas.documents import TokenCounts
 from exo_cli.ui import views
 
 
@@ -50,7 +51,8 @@ class Conversation:
     usable answer before its output ends, and returns the ID under which it is saved. `defaults` has the settings from
     the config, which a preset overrides, except for the `chosen_keys` that a session or a saved chat has set.
     `preset` is what the model's name stood for at the last request. Its template and schema apply unless `template` and
-    `request_options` have their own.
+    `request_options` have their own. `usage` has the token counts of each answer, and `turn_usage` those of a response
+    that has just finished.
     """
 
     model: str | None
@@ -82,6 +84,8 @@ class Conversation:
     on_answer: Callable[[str], int | None] | None = None
     n_omitted: int = 0
     writer: AnswerWriter | None = None
+    usage: list[TokenCounts | None] = field(default_factory=list[TokenCounts | None])
+    turn_usage: TokenCounts | None = None
     _deadline: float | None = None
     _unfilled_prompt: JsonObject | None = None
 
@@ -111,6 +115,7 @@ class Conversation:
     def start_over(self, messages: list[JsonObject]) -> None:
         """Replace the messages with those of another conversation, which leaves the saved one as it is."""
         self.messages = list(messages)
+        self.usage = []
         self.saved = None
         self.unanswered_prompt = None
         self.n_omitted = 0
@@ -120,8 +125,27 @@ class Conversation:
         if self.writer is None or not self.writer.metadata:
             return False
         # Some chat templates refuse an empty answer, or two prompts in a row.
-        self.messages.append({"role": "assistant", "content": self.writer.text.rstrip() or "[interrupted]"})
+        self.add_answer(self.writer.text.rstrip() or "[interrupted]")
         return True
+
+    def add_answer(self, text: str) -> None:
+        """End the current turn. Its token counts replace those of any answer that was in its place."""
+        self.usage = [*fit_usage(self.usage, self.messages), self.turn_usage]
+        self.messages.append({"role": "assistant", "content": text})
+
+    def remove_last_turn(self) -> JsonObject | None:
+        """Remove the last prompt and its answer, if it has one. Return the prompt, or None if there is none."""
+        if prompt := self.unanswered_prompt:
+            self.unanswered_prompt = None
+            return prompt
+        dialogue = self.dialogue
+        starts = [index for index, message in enumerate(dialogue) if message["role"] == "user"]
+        if not starts:
+            return None
+        self.messages = self.system_messages + dialogue[: starts[-1]]
+        if self.n_omitted >= starts[-1]:  # The removed prompt may be what left no room for the others.
+            self.n_omitted = 0
+        return dialogue[starts[-1]]
 
     def add_prompt(self, text: str) -> None:
         images = self.pending_images
@@ -169,6 +193,7 @@ class Conversation:
     def start_turn(self) -> None:
         """Start the timeout for one turn, which includes placing the model."""
         self.writer = None
+        self.turn_usage = None
         self._deadline = None if self.timeout_seconds is None else time.monotonic() + self.timeout_seconds
 
     @property
@@ -433,12 +458,18 @@ def _finish_response(
     is_cut = generation.get("finish_reason") == "length"
     is_empty = generation.get("is_empty")
     is_unusable = is_empty or (is_cut and _explain_unusable_truncation(generation, writer, conversation))
+    usage = generation["usage"]
+    conversation.turn_usage = TokenCounts(
+        prompt_tokens=usage.get("prompt_tokens", 0),
+        cached_tokens=usage.get("cached_tokens", 0),
+        tokens=usage.get("tokens", 0),
+    )
     conversation_id = None
     if conversation.on_answer and not is_unusable:
         conversation_id = conversation.on_answer(writer.text)
     writer.finish(generation, conversation_id, conversation.skipped_files)
     conversation.skipped_files = []
-    warning = generation["usage"].get("warning")
+    warning = usage.get("warning")
     if warning and warning != conversation.last_warning and not is_empty:
         conversation.last_warning = warning
         host.console.warning(warning)
