@@ -217,8 +217,10 @@ def format_unknown_keys(file: str, keys: Collection[str], known: Collection[str]
 def _open_input(file: str, option: str) -> Iterator[io.BufferedReader]:
     """Open a file, or stdin for `-`. A failure, also while reading, becomes NotFoundError or BadDataError."""
     prefix = f"{option}: " if option else ""
+    # Python aborts at exit if it closes stdin while a thread waits to read it. This reference prevents that.
+    stdin = sys.stdin
     try:
-        with sys.stdin.buffer if file == "-" else Path(file).open("rb") as stream:
+        with stdin.buffer if file == "-" else Path(file).open("rb") as stream:
             yield cast("io.BufferedReader", stream)
     except FileNotFoundError:
         raise NotFoundError(f"{prefix}no such file: {file}", f"ls {quote_path(Path(file).parent)}") from None

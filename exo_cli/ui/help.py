@@ -143,6 +143,7 @@ EXAMPLES = {
     "batch": {
         "Answer each line of a file; run it again to resume": "exo batch questions.txt --out answers.csv -m qwen3-4b",
         "Try a prompt on a table": "exo batch reviews.xlsx -m qwen3-4b --template 'Rate: {text}' --preview 3",
+        "Answer piped lines": "grep ERROR app.log | exo batch -m qwen3-4b --template 'Explain: {line}'",
     },
     "embed": {
         "Embed one text": 'exo embed "The sky is blue"',

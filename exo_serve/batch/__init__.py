@@ -1,8 +1,8 @@
-"""`exo batch`: run a file of requests on all replicas of a model, with the output file as the journal."""
+"""`exo batch`: run a file of requests on all replicas of a model, as a filter or with a file as the journal."""
 
 from functools import cache, partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -13,6 +13,7 @@ from exo_cli.api import (
     FileLister,
     Hint,
     Host,
+    JsonObject,
     UnavailableError,
     UsageError,
     catalog_name,
@@ -23,6 +24,9 @@ from exo_cli.api import (
 )
 from exo_serve.batch.rows import HELP_HINT, MODELS_HINT, InputFormat, RowReader
 
+if TYPE_CHECKING:
+    from exo_serve.batch.requests import RequestBuilder
+
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 _EMBEDDING_OPTIONS = ("dimensions", "prompt_name", "truncate")
 
@@ -32,11 +36,16 @@ _EMBEDDING_OPTIONS = ("dimensions", "prompt_name", "truncate")
 def batch(
     ctx: typer.Context,
     files: Annotated[
-        list[str],
-        typer.Argument(metavar="FILE", help="A table, JSONL, lines (- for stdin), or a folder of texts or pictures."),
-    ],
+        list[str] | None,
+        typer.Argument(
+            metavar="FILE", help="A table, JSONL, lines, or a folder of texts or pictures.", show_default="stdin"
+        ),
+    ] = None,
     out: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Output file: .csv, .tsv, .xlsx, or else JSONL.")
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="Output file: .csv, .tsv, .xlsx, or else JSONL.", show_default="JSONL on stdout"
+        ),
     ] = None,
     preview: Annotated[
         int | None,
@@ -103,58 +112,51 @@ def batch(
 ) -> None:
     """Answer a prompt for each row of a table or file.
 
-    The whole input is checked first. Each result is saved as it arrives, so running the same command again does only
-    the rows that are missing, failed or changed. A finished file is in input order, with one result or one error per
-    row. The job yields to interactive requests. For OpenAI requests, the options are defaults.
+    Each row gets one result or one error, in input order. The job yields to interactive requests. For OpenAI requests,
+    the options are defaults.
+
+    With --out, the whole input is checked first. Each result is saved as it arrives, so running the same command again
+    does only the rows that are missing, failed or changed. Without it, rows run as they are read, and are printed as
+    they finish. Such a job cannot resume.
 
     The default template is that of a preset named by --model, else {prompt} for a column or key, {line} or {text}.
 
     In a folder, exo skips what is hidden, ignored by Git, possibly secret, empty or binary, and says so. Among
     several names, it skips what is ignored or possibly secret. A file that is named alone is always sent.
 
-    Exit with code 12 if the input has a malformed row, and with code 7 if the file is finished but some rows failed.
+    Exit with code 12 if the input has a malformed row, and with code 7 if the job is finished but some rows failed.
     """
     host = Host.of(ctx)
+    if not files and host.console.stdin_is_tty:
+        raise UsageError("no input: name a file, or pipe rows to stdin", HELP_HINT)
+    files = files or ["-"]
+    if str(out) == "-":
+        out = None
     if [*files, *chat_options.list_input_files(chat_flags)].count("-") > 1:
         raise UsageError("only one argument or option can read stdin (-)", HELP_HINT)
-    _check_output(ctx, out, delimiter, preview)
-    request_flags = chat_flags.keys() - set(chat_options.TEMPLATE_OPTIONS)
-    for param in ctx.command.params:
-        if param.name in (request_flags if embed else _EMBEDDING_OPTIONS) and _is_on_command_line(ctx, param.name):
-            flags = "/".join([*param.opts, *param.secondary_opts])
-            raise UsageError(f"{flags} {'cannot be used with' if embed else 'requires'} --embed", HELP_HINT)
+    if out or not preview:
+        _check_output(ctx, out, delimiter)
+    _check_embedding_options(ctx, chat_flags, embeds=embed)
     template = chat_options.read_template(ctx, host.console.note)
     if encoding is not None:
         _check_encoding(encoding)
-    if host.console.can_redraw and "-" not in files:  # The imports and opening a large workbook take a while.
+    is_streamed = out is None and not preview
+    if host.console.can_redraw and not is_streamed and "-" not in files:  # Imports and a large workbook take a while.
         host.console.progress("reading the input")
     from exo_serve.batch.job import Job
     from exo_serve.batch.replicas import ReplicaOptions
-    from exo_serve.batch.requests import RequestBuilder
 
-    chat_defaults = chat_options.build_request_options(ctx, host.console.note)
-    chat_defaults |= {"sampling": chat_options.build_sampling_params(chat_flags), "stop": chat_flags["stop"] or []}
-    preset = find_preset(host, model and normalize_model_name(model))
-    configured_keys = chat_options.list_configured_keys(ctx)
-    preset_template = preset.get("prompt_template")
-    uses_preset_template = bool(preset_template) and (template is None or "prompt_template" in configured_keys)
-    if preset.get("json_schema") and "json_schema" in configured_keys:
-        chat_defaults.pop("json_schema", None)
-    builder = RequestBuilder(
-        model=model,
-        find_default_model=cache(partial(_find_default_model, host, embeds=embed)),
-        embeds=embed,
-        system=chat_options.read_system_prompt(ctx),
-        chat_defaults=chat_defaults if embed else chat_options.add_preset_schema(chat_defaults, preset),
-        embedding_defaults={name: ctx.params[name] for name in _EMBEDDING_OPTIONS if ctx.params[name]},
-        list_overridden=cache(partial(_list_overridden, host, configured_keys.difference(chat_options.TASK_KEYS))),
-    )
-    host.interrupt_message = "interrupted; run the same command to continue"
+    preset = find_preset(host, normalize_model_name(model)) if model else {}
+    is_template_open = template is None or "prompt_template" in chat_options.list_configured_keys(ctx)
+    preset_template = preset.get("prompt_template") if is_template_open else None
+    builder = _create_builder(ctx, chat_flags, model, preset, embeds=embed)
+    if out:
+        host.interrupt_message = "interrupted; run the same command to continue"
     note_once = cache(host.console.note)
     lister = FileLister(encoding=encoding)
     reader = RowReader(
         note=note_once,
-        template=preset_template if uses_preset_template else template or None,
+        template=preset_template or template or None,
         input_format=input_format,
         has_header=header,
         quotes=quotes,
@@ -163,27 +165,57 @@ def batch(
         skips_bad=skip_bad,
         embeds=embed,
         lister=lister,
-        is_preset_template=uses_preset_template,
+        is_preset_template=bool(preset_template),
+        is_streamed=is_streamed,
     )
     job = Job(host, builder, ReplicaOptions(start, place, spread, has_model=bool(model)), lister, skips_bad=skip_bad)
     job.run(reader.read(files, out), out, delimiter, preview)
 
 
-def _check_output(ctx: typer.Context, out: Path | None, delimiter: str | None, preview: int | None) -> None:
+def _create_builder(
+    ctx: typer.Context, chat_flags: JsonObject, model: str | None, preset: JsonObject, *, embeds: bool
+) -> RequestBuilder:
+    """Combine the options with the labels or schema of `preset`, which is that of `--model`."""
+    from exo_serve.batch.requests import RequestBuilder
+
+    host = Host.of(ctx)
+    configured_keys = chat_options.list_configured_keys(ctx)
+    chat_defaults = chat_options.build_request_options(ctx, host.console.note)
+    chat_defaults |= {"sampling": chat_options.build_sampling_params(chat_flags), "stop": chat_flags["stop"] or []}
+    if preset.get("json_schema") and "json_schema" in configured_keys:
+        chat_defaults.pop("json_schema", None)
+    return RequestBuilder(
+        model=model,
+        find_default_model=cache(partial(_find_default_model, host, embeds=embeds)),
+        embeds=embeds,
+        system=chat_options.read_system_prompt(ctx),
+        chat_defaults=chat_options.add_preset_schema(chat_defaults, preset),
+        embedding_defaults={name: ctx.params[name] for name in _EMBEDDING_OPTIONS if ctx.params[name]},
+        list_overridden=cache(partial(_list_overridden, host, configured_keys.difference(chat_options.TASK_KEYS))),
+    )
+
+
+def _check_embedding_options(ctx: typer.Context, chat_flags: JsonObject, *, embeds: bool) -> None:
+    """Raise UsageError for an option on the command line that applies only with `--embed`, or only without it."""
+    ignored_names = chat_flags.keys() - set(chat_options.TEMPLATE_OPTIONS) if embeds else _EMBEDDING_OPTIONS
+    for param in ctx.command.params:
+        if param.name in ignored_names and _is_on_command_line(ctx, param.name):
+            flags = "/".join([*param.opts, *param.secondary_opts])
+            raise UsageError(f"{flags} {'cannot be used with' if embeds else 'requires'} --embed", HELP_HINT)
+
+
+def _check_output(ctx: typer.Context, out: Path | None, delimiter: str | None) -> None:
+    if _is_on_command_line(ctx, "delimiter") and not (out and out.suffix.lower() == ".csv"):
+        raise UsageError("--delimiter applies only to a .csv output", HELP_HINT)
     if out is None:
-        if preview:
-            return
-        raise UsageError("missing option --out", Hint.advice("add --out results.csv, or --preview 3 to try a few rows"))
-    if str(out) == "-" or str(out.parent) in ("/dev", "/dev/fd") or (out.exists() and not out.is_file()):
-        hint = Hint.advice("use --out results.jsonl, or --preview 3 to see answers here")
-        error_type = UsageError if str(out) == "-" else ConflictError
-        raise error_type("--out must be a regular file, since a job resumes from it", hint)
+        return
+    if str(out.parent) in ("/dev", "/dev/fd") or (out.exists() and not out.is_file()):
+        hint = Hint.advice("use --out results.jsonl, or omit --out to print the rows")
+        raise ConflictError("--out must be a regular file, since a job resumes from it", hint)
     if out.suffix.lower() in (".xls", ".xlsm", ".ods", ".numbers", ".parquet") and not out.exists():
         raise UsageError(f"--out: cannot write {out.suffix} files", Hint.advice("use .xlsx, .csv, .tsv or .jsonl"))
     if delimiter not in (None, ",", ";", "|"):
         raise UsageError("--delimiter must be ',', ';' or '|'", Hint.advice("for tabs, name the output *.tsv"))
-    if _is_on_command_line(ctx, "delimiter") and out.suffix.lower() != ".csv":
-        raise UsageError("--delimiter applies only to a .csv output", HELP_HINT)
 
 
 def _check_encoding(name: str) -> None:

@@ -104,8 +104,10 @@ class Dispatcher:
     def fail_bad_rows(self) -> None:
         """Give each row that cannot run its error."""
         for number, key, request in self._index.iter_bad_rows():
-            error = BadDataError(str(request.row.problem), code="bad_row")
-            self._index.finish_row(number, self._record_failure(key, request, error))
+            self._index.finish_row(number, self._fail_bad_row(key, request))
+
+    def _fail_bad_row(self, key: str, request: RowRequest) -> JsonObject:
+        return self._record_failure(key, request, BadDataError(str(request.row.problem), code="bad_row"))
 
     def _record_failure(self, key: str, request: RowRequest, error: ExoError) -> JsonObject:
         if error.code == "missing_capability" and "capabilities" in error.details:
@@ -138,15 +140,21 @@ class Dispatcher:
         raise KeyboardInterrupt
 
     async def _dispatch(self, model: ServedModel) -> None:
-        """Start a task for each pending row as soon as the concurrency window has room, and wait for them all."""
         async with trio.open_nursery() as monitors:
             monitors.start_soon(self._monitor, model)
             monitors.start_soon(self._interrupt_on_signal)
-            async with trio.open_nursery() as rows:
-                for number, key, request in self._index.iter_pending():
-                    await self._window.acquire_on_behalf_of(key)
-                    rows.start_soon(self._run_row, model, number, key, request)
+            await self._run_rows(model)
             monitors.cancel_scope.cancel()
+
+    async def _run_rows(self, model: ServedModel) -> None:
+        """Start a task for each pending row as soon as the concurrency window has room, and wait for them all."""
+        async with trio.open_nursery() as rows:
+            for number, key, request in self._index.iter_pending():
+                await self._window.acquire_on_behalf_of(key)
+                rows.start_soon(self._run_row, model, number, key, request)
+
+    def _count_rows_left(self) -> int:
+        return self._index.n_rows - self._index.n_done
 
     async def _monitor(self, model: ServedModel) -> None:
         """Periodically scale the limit on concurrent rows to the ready replicas, show progress and sync the journal."""
@@ -163,7 +171,7 @@ class Dispatcher:
                 n_ready = sum(item["status"] == "ready" for item in instances)
                 max_rows = min(_MAX_CONCURRENT_ROWS, max(1, _ROWS_PER_REPLICA * n_ready))
                 if n_ready > 1 and any(map(is_adopted, instances)):
-                    n_left = self._index.n_rows - self._index.n_done
+                    n_left = self._count_rows_left()
                     max_rows = min(max_rows, _MIN_ROWS_PER_REPLICA * n_ready + min(self._n_run, n_left // 4))
                 self._window.total_tokens = max_rows  # This is a trio.CapacityLimiter, which calls its slots "tokens".
             self._show_progress()
@@ -189,20 +197,30 @@ class Dispatcher:
     def _show_progress(self) -> None:
         """Show the row counts, the estimated time left and, if no row has finished lately, the reason for the wait."""
         now = time.monotonic()
-        n_left = self._index.n_rows - self._index.n_done
+        n_left = self._count_rows_left()
         parts = [f"rows: {self._index.n_done}/{self._index.n_rows}"]
         if self.failures:
             parts.append(f"{self.failures.total()} failed")
         if self._n_run:
             seconds_left = round((self.busy_seconds + now - self._started_at) * n_left / self._n_run)
             parts.append(f"{timedelta(seconds=seconds_left)} left")
-        is_stalled = now - self._last_progress_at > _STALL_SECONDS
-        if self._wait_reason and is_stalled:
-            parts.append(self._wait_reason)
+        if reason := self._explain_stall():
+            parts.append(reason)
         self._console.progress(", ".join(parts))
 
+    def _explain_stall(self) -> str:
+        """Return what the rows wait for, or "" if one has finished lately."""
+        is_stalled = time.monotonic() - self._last_progress_at > _STALL_SECONDS
+        return self._wait_reason if is_stalled else ""
+
     async def _run_row(self, model: ServedModel, number: int, key: str, request: RowRequest) -> None:
-        """Run a row, append its result or failure to the journal, and free its slot in the concurrency window."""
+        record = await self._answer(model, key, request)
+        if self._journal:
+            self._journal.append(request, record)
+        self._index.finish_row(number, record)
+
+    async def _answer(self, model: ServedModel, key: str, request: RowRequest) -> JsonObject:
+        """Return a row's result or failure, and free its slot in the concurrency window."""
         try:
             record = await self._generate_with_retries(model, key, request)
         except InternalError, NotFoundError, UnavailableError:
@@ -211,13 +229,11 @@ class Dispatcher:
             record = self._record_failure(key, request, error)
             if self.failures.total() <= MAX_REPORTED_ROWS:
                 self._console.warning(f"{request.row.position}: {error.message}")
-        if self._journal:
-            self._journal.append(request, record)
-        self._index.finish_row(number, record)
         self._n_run += 1
         self._last_progress_at = time.monotonic()
         self._wait_reason = ""
         self._window.release_on_behalf_of(key)
+        return record
 
     async def _generate_with_retries(self, model: ServedModel, key: str, request: RowRequest) -> JsonObject:
         """Generate a row's record, retrying a few runner crashes, and an outage until it has lasted too long."""

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from exo_cli.api import JsonObject
-from exo_serve.batch.requests import RowRequest, ServedModel, get_token_limit, identify_source, select_pinned
+from exo_serve.batch.requests import RowRequest, ServedModel, get_token_limit, identify_source
 from exo_serve.batch.rows import row_error
 from exo_serve.generation import ChoiceResult
 
@@ -29,8 +29,7 @@ CREATE TABLE copies (digest TEXT PRIMARY KEY, count INTEGER) WITHOUT ROWID;
 CREATE TABLE pending (number INTEGER PRIMARY KEY, key TEXT, sort_key TEXT);
 CREATE TABLE done (number INTEGER PRIMARY KEY, id TEXT UNIQUE);
 CREATE TABLE results (
-    id TEXT PRIMARY KEY, key TEXT, ending TEXT, tokens INTEGER, context INTEGER, sources TEXT,
-    is_cut INTEGER, result BLOB
+    id TEXT PRIMARY KEY, key TEXT, ending TEXT, tokens INTEGER, context INTEGER, sources TEXT, result BLOB
 );
 CREATE INDEX keys ON results (key);
 CREATE TABLE records (digest BLOB PRIMARY KEY) WITHOUT ROWID;
@@ -110,9 +109,8 @@ class RowIndex:
         assert parts is not None, "the journal checks the IDs that it reads"
         if not parts["ending"] and not result["error"]:
             self._has_legacy_results = True
-        is_cut = parts["ending"] == "cut" or result.get("finish_reason") == "length"
-        values = (*parts.group(0, "key", "ending", "limit", "context", "sources"), is_cut, pickle.dumps(result))
-        self._database.execute("INSERT OR IGNORE INTO results VALUES (?, ?, ?, ?, ?, ?, ?, ?)", values)
+        values = (*parts.group(0, "key", "ending", "limit", "context", "sources"), pickle.dumps(result))
+        self._database.execute("INSERT OR IGNORE INTO results VALUES (?, ?, ?, ?, ?, ?, ?)", values)
 
     def finish_row(self, number: int, result: JsonObject) -> None:
         self.add_result(result)
@@ -126,18 +124,18 @@ class RowIndex:
         """Give each of a model's rows an earlier result, or else make it pending. Yield whether it is pending."""
         self._database.execute("DELETE FROM pending")
         self.n_other_source = 0
-        weights = select_pinned(model.weights) or model.weights
+        weights = model.identifying_weights
         sources = set(map(identify_source, model.sources)) | model.tags
         context_tokens = max((source["context_tokens"] for source in model.sources), default=0)
         query = "SELECT number, request FROM rows WHERE model = ? AND capability = ? ORDER BY number"
         for number, data in self._database.execute(query, [model.name, capability]):
             request: RowRequest = pickle.loads(data)
             node_request = request.to_node_request(model.preset)
-            key = self._take_key(request.identify(node_request, weights))
+            key = self.take_key(request.identify(node_request, weights))
             limit = get_token_limit(node_request)
             record_id = self._find_result(key, limit, context_tokens, sources)
             if self._has_legacy_results:
-                legacy_key = self._take_key(request.identify_as_legacy())
+                legacy_key = self.take_key(request.identify_as_legacy())
                 if not record_id and self._select("SELECT 1 FROM results WHERE id = ?", [legacy_key]):
                     record_id = legacy_key
                     self.n_unknown_source += 1
@@ -159,7 +157,7 @@ class RowIndex:
         self.n_other_source += bool(found and sources)
         return None
 
-    def _take_key(self, identity: str) -> str:
+    def take_key(self, identity: str) -> str:
         """Hash a request. Equal ones, such as repeated samples of a prompt, are numbered so that each gets a result."""
         digest = hashlib.sha256(identity.encode()).hexdigest()[:KEY_DIGITS]
         count = 1 + (self._select("SELECT count FROM copies WHERE digest = ?", [digest]) or 0)
@@ -174,7 +172,7 @@ class RowIndex:
     def iter_bad_rows(self) -> Iterator[tuple[int, str, RowRequest]]:
         """Yield the number, key and request of the rows that cannot run."""
         for number, data in self._database.execute("SELECT number, request FROM rows WHERE model = ''"):
-            yield number, self._take_key(""), pickle.loads(data)
+            yield number, self.take_key(""), pickle.loads(data)
 
     def iter_results(self) -> Iterator[tuple[RowRequest, JsonObject]]:
         """Yield each finished row with its result, in input order."""
@@ -182,12 +180,6 @@ class RowIndex:
         for data, result in self._database.execute(query):
             request: RowRequest = pickle.loads(data)
             yield request, request.fill_echoed_fields(pickle.loads(result))
-
-    def count_cut(self) -> list[tuple[str, int | None, bool, int]]:
-        """Count the cut results by model, the context that cut them (None: the token limit), and adoption."""
-        tables = "rows JOIN done USING (number) JOIN results USING (id)"
-        query = f"SELECT model, context, sources LIKE '%via%', count(*) FROM {tables} WHERE is_cut GROUP BY 1, 2, 3"
-        return self._database.execute(query).fetchall()
 
     def add_record(self, record: bytes) -> bool:
         """Note that a record is in a file that stays. Return whether it is new."""

@@ -1,10 +1,13 @@
-"""The phases of a batch: check the input, recover earlier results, run the pending rows and write the output."""
+"""The phases of a batch: check the input, recover earlier results, run the pending rows and write the output.
+
+Without an output file, there are no phases: each row runs as it is read.
+"""
 
 import fcntl
 import os
 import signal
 import sqlite3
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from itertools import chain
 from pathlib import Path
@@ -38,8 +41,10 @@ from exo_serve.batch.index import RowIndex
 from exo_serve.batch.journal import Journal, is_jsonl_output
 from exo_serve.batch.layout import Layout
 from exo_serve.batch.replicas import ReplicaOptions, identify_model, place_model, spread_replicas
-from exo_serve.batch.requests import RequestBuilder, RowRequest, suggest_more_room
+from exo_serve.batch.requests import RequestBuilder, RowRequest, ServedModel, suggest_more_room
 from exo_serve.batch.rows import HELP_HINT, SKIP_HINT, Row, strip_position
+from exo_serve.batch.stream import StreamDispatcher
+from exo_serve.batch.tally import Tally
 from exo_serve.instances import select_matches
 
 _DELIMITER_BY_SUFFIX = {".csv": ",", ".tsv": "\t", ".xlsx": None}
@@ -69,6 +74,7 @@ class Job:
         self._optional_pictures = dict[int, str]()
         self._index = RowIndex()
         self._dispatcher = Dispatcher(host, self._index)
+        self._tally = Tally(() if builder.embeds else short_schemas.list_labels(builder.chat_defaults))
 
     @property
     def _n_answered(self) -> int:
@@ -78,6 +84,8 @@ class Job:
         self, rows: Iterable[Row | BadDataError], out: Path | None, delimiter: str | None, n_preview: int | None
     ) -> None:
         """Run the rows that have no result in `out` yet, or show the first `n_preview` and leave `out` alone.
+
+        With neither, print each row's record.
 
         Raises BadStateError if the job finished but some rows failed, and another ExoError if it cannot finish.
         """
@@ -89,6 +97,10 @@ class Job:
                     self._write(rows, out, delimiter if out.suffix.lower() == ".csv" else None)
                     if self._host.format in (Format.JSON, Format.JSONL):
                         self._host.show_list(_SKIPPED_FILE, {"items": self._lister.list_skipped()})
+                else:
+                    self._stream(rows)
+                for request, result in self._index.iter_results():  # This includes those of earlier runs.
+                    self._tally.add(request, result)
                 self._report_labels()
                 self._report_problems()
         except BlockingIOError:
@@ -96,6 +108,8 @@ class Job:
         except BrokenPipeError:
             raise
         except OSError as error:
+            if not out and not n_preview:  # It is about stdout, as in any command.
+                raise
             raise write_error(out or Path("a temporary file"), error.strerror or str(error)) from None
         except sqlite3.OperationalError as error:
             hint = Hint("df /var/tmp", "or set TMPDIR to a directory with more room")
@@ -104,7 +118,7 @@ class Job:
             if self._dispatcher.stop_signal:
                 signal.signal(self._dispatcher.stop_signal, signal.SIG_DFL)
                 signal.raise_signal(self._dispatcher.stop_signal)
-        if not n_preview:
+        if out and not n_preview:
             n_rows = self._index.n_rows
             self._console.success(f"{out} has all {n_rows} rows" if n_rows > 1 else f"{out} has 1 row")
 
@@ -158,6 +172,36 @@ class Job:
             count = format_count(n_shortened, "cell")
             self._console.warning(f"shortened {count} to Excel's limit; {journal_path.name} has the whole text")
 
+    def _stream(self, rows: Iterable[Row | BadDataError]) -> None:
+        """Answer the rows as they arrive. An input without any needs no node."""
+        stream = StreamDispatcher(self._host, self._index, self._build_requests(rows), self._tally)
+        self._dispatcher = stream
+        if stream.peek() is None:
+            return
+        with self._connect() as client, ExitStack() as cleanup:
+            while request := stream.peek():
+                name, capability = request.route
+                client.reconnect()  # The node may have restarted.
+                placed = None
+                if not _list_instances(client, name):
+                    placed = self._place(client, name, capability, has_texts=request.row.is_optional)
+                if request.row.is_optional and not self._accepts_images(client, name):
+                    self._console.note(f"skipped {request.row.file}, because {name} does not accept images")
+                    stream.skip()
+                    continue
+                model = identify_model(self._host, client, name)
+                self._run_when_ready(client, model, placed, None, cleanup)
+
+    def _build_requests(self, rows: Iterable[Row | BadDataError]) -> Iterator[RowRequest]:
+        """Yield each row's request, up to the first malformed one. That raises BadDataError."""
+        for row in rows:
+            try:
+                if isinstance(row, BadDataError):
+                    raise row
+                yield self._build_request(row)
+            except BadDataError as error:
+                raise BadDataError(error.message, SKIP_HINT, details=error.details) from None
+
     def _preview(self, rows: Iterable[Row | BadDataError], n_rows: int) -> None:
         self._check_rows(rows)
         with self._connect() as client:
@@ -203,7 +247,7 @@ class Job:
             try:
                 if isinstance(row, BadDataError):
                     raise row
-                request = self._add_row(row)
+                request = self._build_request(row, self._index.add_row)
             except BadDataError as error:
                 n_errors += 1
                 errors = [*errors, error][:MAX_REPORTED_ROWS]
@@ -239,18 +283,18 @@ class Job:
             raise BadDataError("the input has no rows", advice if self._lister.skipped else HELP_HINT)
         return list(columns)
 
-    def _add_row(self, row: Row) -> RowRequest:
-        """Index a row's request. An invalid one raises BadDataError, or with `--skip-bad` fails alone."""
+    def _build_request(self, row: Row, add: Callable[[RowRequest], None] = lambda _: None) -> RowRequest:
+        """Build and `add` a row's request. An invalid one raises BadDataError, or with `--skip-bad` fails alone."""
         try:
             request = self._builder.build(row)
-            self._index.add_row(request)
+            add(request)
         except BadDataError as error:
             if not self._skips_bad:
                 raise
             request = self._builder.build(row._replace(problem=strip_position(error, row.file)))
             if isinstance(row.fields.get("custom_id"), str) and "messages" not in row.fields:
                 request = request._replace(custom_id=row.fields["custom_id"])
-            self._index.add_row(request)
+            add(request)
         return request
 
     @contextmanager
@@ -263,16 +307,16 @@ class Job:
                     self._skip_pictures(name)
             yield client
 
-    def _place(self, client: Client, name: str, capability: str) -> rpc.Instance:
+    def _place(self, client: Client, name: str, capability: str, *, has_texts: bool) -> rpc.Instance:
         try:
             return place_model(self._host, client, name, capability, self._options)
         except ExoError:
-            if capability != "vision" or (name, "completion") not in self._index.list_models():
+            if capability != "vision" or not has_texts:
                 raise
             return place_model(self._host, client, name, "completion", self._options)  # The texts can still run.
 
     def _accepts_images(self, client: Client, name: str) -> bool:
-        instances = _list_instances(client, name) or [self._place(client, name, "vision")]
+        instances = _list_instances(client, name) or [self._place(client, name, "vision", has_texts=True)]
         return any("vision" in item.get("capabilities", ()) for item in instances)
 
     def _skip_pictures(self, model: str) -> None:
@@ -290,7 +334,7 @@ class Job:
             client.reconnect()  # The node may have restarted.
             placed = None
             if not _list_instances(client, name):
-                placed = self._place(client, name, capability)
+                placed = self._place(client, name, capability, has_texts=(name, "completion") in index.list_models())
             model = identify_model(self._host, client, name)
             n_done_before = index.n_done
             n_pending = sum(self._track("preparing", index.match_rows(model, capability)))
@@ -302,43 +346,49 @@ class Job:
             if index.n_other_source:
                 count = format_count(index.n_other_source, "row")
                 self._console.info(f"repeating {count}, because the adopted model or --kv-bits has changed")
-            if not n_pending:
-                continue
-            instances = _list_instances(client, name)
-            if not placed and all(item["status"] != "ready" for item in instances):
-                placed = min(instances, key=lambda item: item["status"] == "failed", default=None)
-            if placed:
-                self._host.wait_until_ready(client, placed, timeout_seconds=None)
-            with ExitStack() as cleanup:
-                if self._options.spread:
-                    spread_replicas(self._host, client, name, cleanup)
-                self._dispatcher.run(model, journal)
+            if n_pending:
+                with ExitStack() as cleanup:
+                    self._run_when_ready(client, model, placed, journal, cleanup)
+
+    def _run_when_ready(
+        self,
+        client: Client,
+        model: ServedModel,
+        placed: rpc.Instance | None,
+        journal: Journal | None,
+        cleanup: ExitStack,
+    ) -> None:
+        """Wait for `placed` or another replica, and dispatch the rows. `cleanup` unloads what `--spread` adds."""
+        instances = _list_instances(client, model.name)
+        if not placed and all(item["status"] != "ready" for item in instances):
+            placed = min(instances, key=lambda item: item["status"] == "failed", default=None)
+        if placed:
+            self._host.wait_until_ready(client, placed, timeout_seconds=None)
+        if self._options.spread:
+            spread_replicas(self._host, client, model.name, cleanup)
+        self._dispatcher.run(model, journal)
 
     def _report_labels(self) -> None:
-        """Print how many rows have each of the `--labels`, including those of earlier runs."""
-        counts = dict.fromkeys(short_schemas.list_labels(self._builder.chat_defaults), 0)
-        if not counts:
-            return
-        for _, result in self._index.iter_results():
-            if isinstance(result["output"], str) and result["output"] in counts:
-                counts[result["output"]] += 1
-        self._console.note(f"labels: {', '.join(f'{label} {count}' for label, count in counts.items())}")
+        counts = self._tally.labels
+        if counts and self._tally.n_rows:
+            self._console.note(f"labels: {', '.join(f'{label} {count}' for label, count in counts.items())}")
 
     def _report_problems(self) -> None:
         """Warn of doubtful results. Raises BadStateError if any row failed."""
         index = self._index
+        n_rows = self._tally.n_rows
         if index.n_unknown_source:
             count = format_count(index.n_unknown_source, "result")
             self._console.warning(f"kept {count} of exo 0.6.0 or earlier, which did not record all of their settings")
-        for model, context_tokens, is_adopted, n_cut in index.count_cut():
+        for (model, context_tokens, is_adopted), n_cut in self._tally.cuts.items():
             if self._builder.embeds:
-                self._console.warning(f"the context cut off {n_cut} of {format_count(index.n_rows, 'text')}")
+                self._console.warning(f"the context cut off {n_cut} of {format_count(n_rows, 'text')}")
                 continue
             cause = "context" if context_tokens else "token limit"
-            message = f"the {cause} cut off {n_cut} of {format_count(index.n_rows, 'answer')}"
+            message = f"the {cause} cut off {n_cut} of {format_count(n_rows, 'answer')}"
             self._console.warning(message, suggest_more_room(model, context_tokens, is_adopted=is_adopted))
         if failures := self._dispatcher.failures:
-            message = f"{failures.total()} of {format_count(index.n_rows, 'row')} failed"
+            message = f"{failures.total()} of {format_count(n_rows, 'row')} failed"
             raise BadStateError(message, *dict.fromkeys(self._dispatcher.hints.values()), code="rows_failed")
 
 

@@ -33,8 +33,7 @@ class Layout:
         fields = request.row.fields
         if self.delimiter:
             return self._format_csv([*map(fields.get, self._columns), *self._list_values(result)], self.delimiter)
-        source = {"input": fields} if request.custom_id is None else {"custom_id": request.custom_id}
-        record = {"id": result["id"], **source, **result}
+        record = build_record(request, result)
         return f"{json.dumps(record, ensure_ascii=False)}\n".encode(errors="backslashreplace")
 
     def list_cells(self, request: RowRequest, result: JsonObject) -> list[Cell]:
@@ -65,6 +64,12 @@ class Layout:
         buffer = io.StringIO()
         csv.writer(buffer, delimiter=delimiter, quoting=csv.QUOTE_ALL).writerow(cells)
         return buffer.getvalue().replace("\0", "\ufffd").encode(errors="replace")
+
+
+def build_record(request: RowRequest, result: JsonObject) -> JsonObject:
+    """Return a row's record in JSONL: its result, with its input or its custom ID."""
+    source = {"input": request.row.fields} if request.custom_id is None else {"custom_id": request.custom_id}
+    return {"id": result["id"], **source, **result}
 
 
 def _rename(name: str, prefix: str, taken: Sequence[str]) -> str:

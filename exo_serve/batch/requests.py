@@ -67,11 +67,11 @@ _CONVERSATION_KEYS = (
 def suggest_more_room(model: str, context_tokens: int | None, *, is_adopted: bool) -> Hint:
     """Return the remedy for answers that a context of this length cut off, or with None, the token limit."""
     if context_tokens is None:
-        return Hint.advice("run it again with a higher --max-tokens, which repeats only those rows")
+        return Hint.advice("run it again with a higher --max-tokens; a job with --out repeats only those rows")
     if is_adopted:
-        return Hint.advice(f"adopt {model} again with a longer context; the job then repeats only those rows")
+        return Hint.advice(f"adopt {model} again with a longer context; a job with --out then repeats only those rows")
     command = f"exo place {quote(model)} --context {2 * context_tokens}"
-    return Hint(command, "if the model allows it; the job then repeats only those rows")
+    return Hint(command, "if the model allows it; a job with --out then repeats only those rows")
 
 
 def identify_source(source: rpc.AnswerSource) -> str:
@@ -102,6 +102,11 @@ class ServedModel(NamedTuple):
         return bool(select_pinned(self.weights))
 
     @property
+    def identifying_weights(self) -> list[str]:
+        """The weights that are part of a row's key."""
+        return select_pinned(self.weights) or self.weights
+
+    @property
     def tags(self) -> set[str]:
         """The parts of a result's ID that stand for what its Ollama tags point to."""
         return {f"tag{hashlib.sha256(ascii(digest).encode()).hexdigest()[:8]}" for digest in self.adopted_digests}
@@ -130,6 +135,11 @@ class RowRequest(NamedTuple):
     def capability(self) -> str:
         _, capability = _ENDPOINTS[self.url]
         return "vision" if self.row.image_digest else capability
+
+    @property
+    def route(self) -> tuple[str, str]:
+        """The model, and the capability that it needs."""
+        return self.body["model"], self.capability
 
     @property
     def sort_key(self) -> str:

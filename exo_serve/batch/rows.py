@@ -126,6 +126,7 @@ class RowReader:
     The readers yield each non-blank row or its error, and raise ExoError if the rest of a file cannot be read.
     An option applies to all files, so with `has_several_files`, none is suggested as the cure for one of them.
     A preset's template is meant for any input, so its only field may also stand for a line or a whole file.
+    With `is_streamed`, rows run before the input ends, so a missing key is reported at once.
     """
 
     note: Callable[[str], None]
@@ -140,6 +141,7 @@ class RowReader:
     lister: FileLister = field(default_factory=FileLister)
     has_several_files: bool = False
     is_preset_template: bool = False
+    is_streamed: bool = False
 
     def read(self, paths: Sequence[str], out: Path | None = None) -> Iterator[Row | BadDataError]:
         """Read files and folders."""
@@ -209,9 +211,11 @@ class RowReader:
         lines = self._read_lines(file)
         head = list[Line]()
         if input_format not in ("xlsx", "files"):
-            head = list(islice(dropwhile(lambda line: not line[1].strip(), lines), _HEAD_LINES))
+            head = list(islice(dropwhile(lambda line: not line[1].strip(), lines), 1))
             if not head:
                 return []
+            if self._needs_lookahead(file, input_format, list(_strip_ends(head))):
+                head += islice(lines, _HEAD_LINES - 1)
             lines = chain(head, lines)
             head = list(_strip_ends(head))
         if input_format is None:
@@ -242,6 +246,16 @@ class RowReader:
                 )
             case "files":
                 return [self._read_whole_file(file)]
+
+    def _needs_lookahead(self, file: str, input_format: InputFormat | None, head: list[Line]) -> bool:
+        """Return whether a table or a JSON document may start with a line. Other rows need not wait for a slow pipe."""
+        match input_format or self._guess_format(file, head):
+            case "jsonl":
+                return _may_start_document(head[0][1].strip())
+            case "csv" | "tsv":
+                return True
+            case _:
+                return False
 
     def _bind_text(self, name: str, columns: tuple[str, ...]) -> prompt_templates.BoundTemplate:
         """Bind the template to the columns of a line or a file, whose text is in the column `name`."""
@@ -350,6 +364,8 @@ class RowReader:
                     values = prompt_templates.add_nested_fields(row.fields, template)
                     bound = prompt_templates.bind_template(template, tuple(values))
                     n_unmatched.update(bound.unmatched)
+                    if self.is_streamed and bound.unmatched:
+                        self.note(f"warning: a row has no value for {', '.join(bound.unmatched)}")
                     yield self._fill(row, bound, values)
         if first_row and (unknown := [name for name, n in n_unmatched.items() if n == n_rows]):
             raise self._template_error(first_row, unknown)
@@ -359,7 +375,7 @@ class RowReader:
     def _parse_json(self, file: str, head: list[Line], lines: Iterable[Line]) -> Iterator[Row | BadDataError]:
         """Parse JSONL, or one JSON document. The items of an array are numbered like lines."""
         first, *others = (text.strip() for _, text in head if text.strip())
-        is_document = first.startswith("[") or first == "{"
+        is_document = _may_start_document(first)
         if others and others[0].startswith("{") and not first.endswith(("[", ",", ":")):
             is_document = False  # No document continues so. It is JSONL with a bad first row.
         if is_document:
@@ -557,6 +573,10 @@ class RowReader:
 
 def _strip_ends(lines: Iterable[Line]) -> Iterator[Line]:
     return ((number, text.rstrip("\r\n")) for number, text in lines)
+
+
+def _may_start_document(line: str) -> bool:
+    return line.startswith("[") or line == "{"
 
 
 def _is_own_header(cells: Sequence[str | Cell]) -> bool:

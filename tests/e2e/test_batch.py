@@ -286,7 +286,7 @@ def test_embedding_has_the_default_model_of_exo_embed(home, tmp_path):
     [
         (("--embed", "--system", "query:"), "--system cannot be used with --embed"),
         (("--dimensions", 8), "--dimensions requires --embed"),
-        (("--out", "-"), "--out must be a regular file"),
+        (("--out", "-", "--delimiter", ";"), "only to a .csv output"),
         (("--delimiter", ";"), "only to a .csv output"),
         (("--sheet", "a"), "--sheet does not apply"),
     ],

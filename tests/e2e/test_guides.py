@@ -1,5 +1,6 @@
 """Run the examples of the guides as written. The scripted engine stands in for every model."""
 
+import json
 import re
 import shlex
 from pathlib import Path
@@ -34,12 +35,22 @@ def run_example(desk, tmp_path):
 
 def test_presets_guide(run_example, tmp_path):
     (tmp_path / "brief.txt").write_text("Be brief.")
-    add_and_chat, _task, copy = extract_blocks("guides/presets.md", "sh")
+    add_and_chat, _saved_task, copy = extract_blocks("guides/presets.md", "sh")
     assert "Why is the sky blue?" in run_example(add_and_chat).out
     run_example(copy)
     assert run_example("exo show brief:v2 --system").out.strip() == "Be brief."
     (tmp_path / "Modelfile").write_text(*extract_blocks("guides/presets.md", "text"))
     assert run_example("exo create terse && exo show terse --system").out.endswith("Never explain.\n")
+
+
+def test_saved_task_of_the_presets_guide(new_home, script, tmp_path):
+    home = new_home()
+    home.start(engine=script(r'token "\"bug\""'))
+    (tmp_path / "ticket.txt").write_text("It crashes.")
+    (tmp_path / "tickets.csv").write_text("id,text\n1,It crashes.\n")
+    example = extract_blocks("guides/presets.md", "sh")[1]
+    name, label, record = home.shell(f"set -e\ncd {shlex.quote(str(tmp_path))}\n{example}").ok().out.splitlines()
+    assert (name, label, json.loads(record)["output"]) == ("triage", "bug", "bug")
 
 
 def test_placement_file_and_its_history(desk, run_example, tmp_path):
