@@ -590,7 +590,7 @@ def find_preset(host: Host, name: str | None, client: Client | None = None) -> J
     """Return the preset that a model's name stands for, or {}. Without `client`, no node needs to run."""
     if not name or "/" in name:  # No preset is named like a repository or a path.
         return {}
-    request = rpc.models(model=name)
+    request = rpc.models(model=name, presets_only=True)
     try:
         reply = client.call(request) if client else call_model_rpc(host, request)
     except NotFoundError, UsageError:  # The command that uses the name reports that.

@@ -65,7 +65,7 @@ Tools = Annotated[
 ]
 Template = Annotated[
     str | None,
-    typer.Option(metavar="TEXT", help="Prompt, with {NAME} for the input, or for one of its columns or keys."),
+    typer.Option(metavar="TEXT", help="Prompt, with {NAME} for the input, a column or a key."),
 ]
 TemplateFile = Annotated[str | None, typer.Option(metavar="FILE", help="Read the template from FILE (- for stdin).")]
 

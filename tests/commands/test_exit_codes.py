@@ -87,7 +87,7 @@ TESTED_ELSEWHERE = {
     "node restart": "test_node_restart",
     "serve": "test_serve", "bench": "test_bench", "embed": "test_embed", "image": "test_diffusion",
     "launch": "test_launch", "batch": "test_batch", "history show": "test_history", "history rm": "test_history",
-    "history rename": "test_history",
+    "history rename": "test_history", "history answer": "test_editing",
     "engine install": "test_engine", "engine rollback": "test_engine", "engine uninstall": "test_engine",
 }  # fmt: skip
 RPC_ERRORS = (

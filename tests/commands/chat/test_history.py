@@ -175,7 +175,7 @@ def test_the_list_has_filters_and_fits_a_terminal(chat, exo, home, monkeypatch):
 def test_tab_completes_ids_and_names(chat, home):
     assert find_candidates(["history", "rm"], "", list)[0] == []
     chat("--save-as=letter", "one")
-    for words in (["history", "rm"], ["chat", "--conversation"]):
+    for words in (["history", "rm"], ["history", "answer"], ["chat", "--conversation"]):
         assert find_candidates(words, "", list)[0] == [("1", "one hello."), ("letter", "one hello.")]
 
 

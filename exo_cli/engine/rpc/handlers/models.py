@@ -92,6 +92,8 @@ class LocalModelHandlers:
         store = self._node.store
         name = await self._resolve_to_stored_name(requested) if requested else requested
         presets = [] if params.get("presets") is False else await preset_items(self._node, name)
+        if params.get("presets_only"):  # Each chat asks this, so it must not read a model's files.
+            return {"revision": self._node.state.index, "items": presets}
         conversions = await trio.to_thread.run_sync(store.conversions.entries, name)
         items = list(presets)
         # Presets and conversions have names of their own. Asking for such a name does not list the underlying model.

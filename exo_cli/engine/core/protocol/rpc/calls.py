@@ -27,7 +27,7 @@ QUERIES = {
     "why": Call("Explain what the planner is doing or waiting for."),
     "models": Call(
         "List this node's stored models and presets, or only `model`. `disk_use` adds the sizes of all of exo's files.",
-        ("model", "presets", "details", "disk_use"),
+        ("model", "presets", "presets_only", "details", "disk_use"),
     ),
     "cluster_models": Call("List the stored models of every node."),
     "model_info": Call(

@@ -245,7 +245,7 @@ self_test_llamacpp = Method("self_test_llamacpp", Empty, items.SelfTestTrials, N
 
 
 class ModelParams(TypedDict, total=False):
-    """A model. `presets: false` omits presets from a list, and `local` keeps the node from asking a peer.
+    """A model. `presets: false` omits presets from a list, and `presets_only` all else. `local` asks no peer.
 
     With `brief`, `model_info` omits the capabilities, which are slow to read. `details` is for the lists.
     With `force`, `remove_model` also deletes files that a preset or adapter needs. It deletes files that exo has no
@@ -256,6 +256,7 @@ class ModelParams(TypedDict, total=False):
     force: bool
     confirmed: list[str]
     presets: bool
+    presets_only: bool
     local: bool
     brief: bool
     details: bool
