@@ -6,11 +6,10 @@ import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
-from exo_cli.api import JsonObject
+from exo_cli.api import JsonObject, prompt_templates
 from exo_serve.batch.formula_guard import add_guard
 from exo_serve.batch.requests import RowRequest
 from exo_serve.batch.rows import RESULT_COLUMNS
-from exo_serve.batch.template import format_value
 from exo_serve.batch.workbook import Cell, parse_number
 
 
@@ -34,8 +33,7 @@ class Layout:
         fields = request.row.fields
         if self.delimiter:
             return self._format_csv([*map(fields.get, self._columns), *self._list_values(result)], self.delimiter)
-        source = {"input": fields} if request.custom_id is None else {"custom_id": request.custom_id}
-        record = {"id": result["id"], **source, **result}
+        record = build_record(request, result)
         return f"{json.dumps(record, ensure_ascii=False)}\n".encode(errors="backslashreplace")
 
     def list_cells(self, request: RowRequest, result: JsonObject) -> list[Cell]:
@@ -59,13 +57,19 @@ class Layout:
 
     def _format_csv(self, values: Iterable[object], delimiter: str) -> bytes:
         """Format one record. Text that a spreadsheet would evaluate as a formula gets a leading apostrophe."""
-        texts = list(map(format_value, values))
+        texts = list(map(prompt_templates.format_value, values))
         cells = list(map(add_guard, texts))
         self.has_escaped_formula |= cells != texts
         self.has_replaced_nul |= any("\0" in text for text in texts)
         buffer = io.StringIO()
         csv.writer(buffer, delimiter=delimiter, quoting=csv.QUOTE_ALL).writerow(cells)
         return buffer.getvalue().replace("\0", "\ufffd").encode(errors="replace")
+
+
+def build_record(request: RowRequest, result: JsonObject) -> JsonObject:
+    """Return a row's record in JSONL: its result, with its input or its custom ID."""
+    source = {"input": request.row.fields} if request.custom_id is None else {"custom_id": request.custom_id}
+    return {"id": result["id"], **source, **result}
 
 
 def _rename(name: str, prefix: str, taken: Sequence[str]) -> str:
