@@ -8,6 +8,11 @@ def select_matches(reply: rpc.InstanceList) -> list[rpc.Instance]:
     return [item for item in reply["items"] if item.get("instance_id") in reply.get("matches", ())]
 
 
+def is_hosted(instance: rpc.Instance) -> bool:
+    """Return whether a server that its node starts runs an instance."""
+    return instance.get("engine", "").startswith("hosted:")
+
+
 def is_adopted(instance: rpc.Instance) -> bool:
-    """Return whether another program's server runs an instance."""
+    """Return whether an adopted server runs an instance."""
     return instance.get("engine", "").startswith("adopted:")

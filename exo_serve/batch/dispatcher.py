@@ -31,7 +31,7 @@ from exo_serve.batch.index import RowIndex, build_record_id
 from exo_serve.batch.journal import Journal
 from exo_serve.batch.requests import RowRequest, ServedModel, get_token_limit, identify_source, select_pinned
 from exo_serve.generation import ChoiceDelta, ChoiceResult, Generation
-from exo_serve.instances import is_adopted, select_matches
+from exo_serve.instances import is_adopted, is_hosted, select_matches
 
 MAX_REPORTED_ROWS = 10
 MAX_OUTAGE_SECONDS = 300.0
@@ -170,7 +170,7 @@ class Dispatcher:
                 last_reply_at = time.monotonic()
                 n_ready = sum(item["status"] == "ready" for item in instances)
                 max_rows = min(_MAX_CONCURRENT_ROWS, max(1, _ROWS_PER_REPLICA * n_ready))
-                if n_ready > 1 and any(map(is_adopted, instances)):
+                if n_ready > 1 and any(is_adopted(item) or is_hosted(item) for item in instances):
                     n_left = self._count_rows_left()
                     max_rows = min(max_rows, _MIN_ROWS_PER_REPLICA * n_ready + min(self._n_run, n_left // 4))
                 self._window.total_tokens = max_rows  # This is a trio.CapacityLimiter, which calls its slots "tokens".

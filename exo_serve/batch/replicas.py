@@ -6,7 +6,7 @@ from typing import NamedTuple, cast
 from exo_cli.api import Client, ConflictError, ExoError, Hint, Host, JsonObject, NotFoundError, quote, rpc
 from exo_serve.batch.requests import ServedModel, identify_source, select_pinned
 from exo_serve.batch.rows import MODELS_HINT
-from exo_serve.instances import select_matches
+from exo_serve.instances import is_hosted, select_matches
 
 _KEEP_ALIVE_SECONDS = 120
 """Removes the added replicas if the command is killed."""
@@ -66,6 +66,8 @@ def spread_replicas(host: Host, client: Client, model: str, cleanup: ExitStack) 
     original = cast("JsonObject", instances[0])
     occupied_node_ids = {node_id for item in instances for node_id in item["nodes"]}
     params = {name: original[name] for name in _SHARED_OPTIONS if original.get(name) is not None}
+    if is_hosted(instances[0]):  # Each node's own server has its own options.
+        params = {"engine": "hosted"}
     # If `model` names an adapter, place its base model with that adapter.
     params |= {"model": original.get("base_model") or model, "adapter": original.get("adapter")}
     # Each replica is an additional, temporary instance, which is not replaced if its node is lost.

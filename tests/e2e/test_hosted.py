@@ -8,7 +8,9 @@ import psutil
 import pytest
 
 from exo_cli.engine.core.errors import ExitCode, ExoError
+from exo_cli.engine.store.catalogue import list_model_ids
 from tests.e2e.cluster import filter_by_argument, is_alive, wait_until
+from tests.e2e.namespaces import create_lan
 from tests.support.hosting import count_to, declare, find_stand_ins, stand_in_command
 from tests.support.server_contract import chat, say
 
@@ -164,10 +166,41 @@ def test_load_waits_only_while_it_shows_progress(new_home):
     assert [len(processes) for processes in find_stand_ins(home)] == [1, 1]
 
 
-def test_invalid_file_is_named_and_leaves_a_running_server(home):
+@pytest.mark.needs("root")
+def test_server_that_listens_on_the_network_is_stopped(homes_root, cache):
+    with create_lan(homes_root, "pc", cache=cache) as [pc]:
+        pc.start()
+        declare(pc, one={"command": stand_in_command(pc, "host=0.0.0.0")})
+        pc.exo("place", "one").failed(ExitCode.BAD_STATE, "listens on the network")
+        assert find_stand_ins(pc) == ([], [])
+
+
+def test_entry_that_changes_its_model_never_answers_for_the_former_one(home):
+    command = stand_in_command(home)
+    declare(home, first={"command": command, "as": "one"})
+    home.exo("place", "one").ok()
+    home.exo("stop", "one").ok()
+    declare(home, renamed={"command": command, "as": "one"})
+    instance_id = stream_count(home, "one", 2)[1]["instance_id"]
+    declare(home, renamed={"command": command, "as": "two"})
+    home.exo("runners", "restart", instance_id)
+    with pytest.raises(ExoError, match="no longer declared as one"):
+        stream_count(home, "one", 2)
+
+
+def test_server_is_a_replica_of_a_catalog_model(home):
+    declare(home, one={"command": stand_in_command(home), "as": "qwen3-4b"})
+    home.exo("place", "qwen3-4b").ok()
+    [hosted] = home.call("instances")["items"]
+    assert hosted["model"] in list_model_ids("qwen3-4b")
+    assert stream_count(home, "qwen3-4b", 2)[0] == count_to(2)
+
+
+def test_invalid_file_is_named_and_leaves_other_models(home):
     declare(home, one={"command": stand_in_command(home)})
     home.exo("place", "one").ok()
-    home.paths.servers_file.write_text("[servers.two]\ncmd = 1")
+    home.paths.servers_file.write_text("[servers.two]\nas = 'two'\ncmd = 1")
+    home.exo("place", "smollm2", "--dry-run").ok()
     home.exo("place", "two").failed(ExitCode.BAD_DATA, "servers.toml: servers.two")
     assert stream_count(home, "one", 2)[0] == count_to(2)
 
@@ -256,6 +289,16 @@ def kill_repeatedly(home, n_kills, seed):
         home.exo("delete", "one", "--yes").ok()
         assert (find_stand_ins(home), home.runners()) == (([], []), [])
     home.exo("replay", "--check").ok()
+
+
+def test_next_node_lets_the_keeper_finish(new_home):
+    home = new_home()
+    home.start()
+    declare(home, one={"command": stand_in_command(home), "stop": "sleep 5"})
+    stream_count(home, "one", 1)
+    processes = home.kill()
+    home.start()
+    assert not any(map(is_alive, processes))
 
 
 def test_kills_leave_nothing(new_home):

@@ -3,6 +3,7 @@
 import pytest
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
+from exo_cli.engine.core.declaration import Source
 from exo_cli.engine.core.hosting import HostedServer
 from exo_cli.engine.core.placement.ledger import Ledger
 from exo_cli.engine.core.scheduler.server_choice import build_server_card
@@ -50,3 +51,17 @@ def test_failing_server_moves_only_to_a_node_that_declares_it(cause):
     [instance] = cluster.settle()
     assert instance.node_ids == ("n2",)
     assert not cluster.nodes[0].replica.state.memory_limits
+
+
+def test_server_follows_the_format_of_a_replica_that_joins_it():
+    cluster = make_cluster(12, 12)
+    server = SERVER.model_copy(update={"model_ids": ("served", "good")})
+    cluster.nodes[0].facts = cluster.nodes[0].facts.model_copy(update={"servers": (server,)})
+    cluster.nodes[0].deliver(FactsChanged(cluster.nodes[0].facts))
+    cluster.run(5)
+    place_server(cluster, source=Source.OWNER, stated=())
+    cluster.settle()
+    place(cluster, "qwen3-30b-a3b", new=True, other_format="served", source=Source.OWNER, nodes=("n1",))
+    cluster.run(30)
+    placed = {(each.model_card.model_id, each.engine) for each in cluster.settle()}
+    assert placed == {("good", "hosted:fast"), ("good", "llamacpp")}

@@ -5,6 +5,7 @@ Its answer counts to the last number in the question, and continues a final assi
     pace=S      seconds per token            load=S     seconds of loading, with output
     plain       pose as an unknown server    context=N  its context
     unhealthy   answer 503 for ever          stubborn   ignore SIGTERM
+    host=IP     where it listens
 """
 
 import json
@@ -92,7 +93,7 @@ def main():
     while time.monotonic() < loaded_at:
         print("loading", flush=True)
         time.sleep(0.2)
-    ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()
+    ThreadingHTTPServer((FLAGS.get("host", "127.0.0.1"), int(sys.argv[1])), Handler).serve_forever()
 
 
 if __name__ == "__main__":

@@ -65,6 +65,7 @@ class ResponseTracker:
         self._is_resumed = False
         self._n_counted_tokens = 0  # Those of an engine that reports none for the checkpoint.
         self._earlier = _EarlierOutput()
+        self._sent_space = ""  # What the client has beyond that, and the next attempt will probably generate again.
 
     @property
     def n_tokens(self) -> int:
@@ -110,16 +111,16 @@ class ResponseTracker:
             return request
         if not isinstance(request, ChatParams) or request.json_schema or request.must_call or request.prompt_token_ids:
             return None
-        text = self._delivered["text"].getvalue()
+        text = self._delivered["text"].getvalue().rstrip()  # Many templates trim a message, so this one always is.
         has_call = bool(self._delivered["call"].getvalue())
         max_tokens = request.sampling.max_tokens and request.sampling.max_tokens - self.n_tokens
-        if not text.strip() or has_call or (max_tokens is not None and max_tokens < 1):
+        if not text or has_call or (max_tokens is not None and max_tokens < 1):
             return None
         *messages, last = request.messages
         if request.raw or request.has_prefill:
             messages.append(copy_with(last, {"content": last.content + text}))
         else:
-            messages += (last, self.reply)
+            messages += (last, copy_with(self.reply, {"content": text}))
         sampling = copy_with(request.sampling, {"max_tokens": max_tokens})
         return copy_with(request, {"messages": tuple(messages), "sampling": sampling, "report_prompt": None})
 
@@ -128,7 +129,9 @@ class ResponseTracker:
         continuation = self.continuation
         assert continuation is not None, "the caller has found a replica for it"
         self.request = continuation
-        self._earlier = _EarlierOutput(self.text, self.reply.reasoning or "", self._earlier.n_tokens + self.n_tokens)
+        text = self.text.rstrip()
+        self._sent_space = self.text.removeprefix(text)
+        self._earlier = _EarlierOutput(text, self.reply.reasoning or "", self._earlier.n_tokens + self.n_tokens)
         self._delivered = {kind: StringIO(newline="") for kind in self._delivered}
         self._tokens = []
         self._n_counted_tokens = self._n_logprobs_to_drop = 0
@@ -246,10 +249,21 @@ class ResponseTracker:
         if self._first_token_seconds is None:
             self._first_token_seconds = now - self._started_at
         text = self._strip_delivered(chunk.kind, chunk.text)
+        if chunk.kind == "text" and text:
+            self.has_output = True  # Even if the client has it, this attempt has begun.
+            text = self._strip_sent_space(text)
         if not text and not chunk.logprobs:
             return None
         self.has_output = True
         return chunk if text == chunk.text else copy_with(chunk, {"text": text})
+
+    def _strip_sent_space(self, text: str) -> str:
+        """Return a continuation's text without the white space that the client already has."""
+        while text and self._sent_space.startswith(text[0]):
+            text, self._sent_space = text[1:], self._sent_space[1:]
+        if text:
+            self._sent_space = ""
+        return text
 
     def _add_tool_call(self, chunk: CallChunk) -> CallChunk | None:
         """Record a tool call, and return its chunk unless an earlier attempt has delivered the call."""

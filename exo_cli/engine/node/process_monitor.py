@@ -11,7 +11,14 @@ from exo_cli.engine.core.health import Condition, ConditionKind
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.state import State
 from exo_cli.engine.node.conditions import ConditionBoard
-from exo_cli.engine.system.runner_processes import MarkedProcess, find_strays, kill_processes, list_marked_processes
+from exo_cli.engine.system.runner_processes import (
+    KEEPER_SECONDS,
+    MarkedProcess,
+    find_strays,
+    kill_processes,
+    list_marked_processes,
+    wait_for_keepers,
+)
 
 CHECK_SECONDS = 4.0
 CHECKS_TO_REPORT = 5
@@ -23,9 +30,11 @@ _LOG = logging.getLogger(__name__)
 async def kill_orphaned_runners(home_id: str | None, standby_pid: int | None = None) -> None:
     """Kill the runners left by earlier nodes of this home directory. The caller holds its lock."""
     # Reading the environment of a process that is stuck in the kernel can block.
-    with trio.move_on_after(2 * _EXIT_SECONDS):
+    with trio.move_on_after(2 * _EXIT_SECONDS) as timeout:
         marked = await trio.to_thread.run_sync(list_marked_processes, home_id, abandon_on_cancel=True)
         orphans = [entry for entry in marked if entry.session_id != standby_pid]
+        timeout.deadline += KEEPER_SECONDS
+        await trio.to_thread.run_sync(wait_for_keepers, orphans, abandon_on_cancel=True)
         for orphan in orphans:
             _LOG.warning("killing %s of runner %s, which outlived its node", orphan, orphan.runner_id)
         await trio.to_thread.run_sync(kill_processes, orphans, _EXIT_SECONDS)

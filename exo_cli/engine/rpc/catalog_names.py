@@ -19,6 +19,7 @@ from exo_cli.engine.core.engines import engine_name
 from exo_cli.engine.core.errors import AuthError, ExoError, NotFoundError, UnavailableError, UsageError
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.placement import without_instances
+from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
 from exo_cli.engine.core.scheduler.placement_request import (
@@ -107,6 +108,15 @@ def _choose_default_format(state: State, entry: CatalogEntry, engine: str, store
     """Choose a format outside of a placement, e.g. to download it. Other models' instances must not sway the choice."""
     command = PlaceInstance(model_card=entry.card, engine=engine)
     return choose_entry_format(without_other_models(state, entry.model_ids), entry, command, stored_ids)
+
+
+async def choose_default_id(node: ModelHost, name: str) -> str:
+    """Return the ID of the format that a catalog name would get on exo's own engines, without asking the hub."""
+    if (entry := await find_entry(node, name)) is None:
+        return name
+    stored_ids = await list_available(node, entry)
+    choice = await trio.to_thread.run_sync(_choose_default_format, node.state.copy(), entry, AUTO, stored_ids)
+    return choice.model_id
 
 
 def without_other_models(state: State, model_ids: Collection[str]) -> State:

@@ -1,16 +1,16 @@
 """The wait for a hosted server after its runner has exited. Its reservation ends only when this has."""
 
 import time
-from contextlib import suppress
-
-import psutil
 
 from exo_cli.engine.core.instance import Shard
-from exo_cli.engine.system import server_keeper
 from exo_cli.engine.system.gpu.nvidia import list_nvidia_cards
-from exo_cli.engine.system.runner_processes import MarkedProcess, kill_processes, list_marked_processes
+from exo_cli.engine.system.runner_processes import (
+    MarkedProcess,
+    kill_processes,
+    list_marked_processes,
+    wait_for_keepers,
+)
 
-_GRACE_SECONDS = 2 * server_keeper.STOP_SECONDS + 1
 _KILL_SECONDS, _DRIVER_SECONDS = 30.0, 10.0
 _POLL_SECONDS = 0.05
 _NOISE_BYTES = 256 << 20
@@ -31,18 +31,10 @@ def wait_for_server(home_id: str, shard: Shard, free_vram_bytes: int) -> None:
     def list_processes() -> list[MarkedProcess]:
         return [each for each in list_marked_processes(home_id) if each.runner_id == shard.runner_id]
 
-    deadline = time.monotonic() + _GRACE_SECONDS
-    while any(_is_keeper(each) for each in list_processes()) and time.monotonic() < deadline:
-        time.sleep(_POLL_SECONDS)
+    wait_for_keepers(list_processes())
     deadline = time.monotonic() + _KILL_SECONDS
     while (processes := list_processes()) and time.monotonic() < deadline:
         kill_processes(processes, _KILL_SECONDS)
     deadline = time.monotonic() + _DRIVER_SECONDS
     while read_free_vram_bytes(shard) < free_vram_bytes - _NOISE_BYTES and time.monotonic() < deadline:
         time.sleep(_POLL_SECONDS)
-
-
-def _is_keeper(marked: MarkedProcess) -> bool:
-    with suppress(psutil.Error):
-        return server_keeper.__name__ in marked.process.cmdline()
-    return False

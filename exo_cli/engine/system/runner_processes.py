@@ -13,10 +13,12 @@ from dataclasses import dataclass
 import psutil
 
 from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.system import server_keeper
 from exo_cli.engine.system.home.paths import Paths
 from exo_cli.engine.system.process_status import is_alive
 
 HOME_ID_ENV, RUNNER_ID_ENV = "EXO_RUNNER_HOME_ID", "EXO_RUNNER_ID"
+KEEPER_SECONDS = 2 * server_keeper.STOP_SECONDS + 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +81,18 @@ def find_strays(marked: Sequence[MarkedProcess], runner_pids: Mapping[str, int])
         return process.runner_id not in runner_pids
 
     return list(filter(is_stray, marked))
+
+
+def wait_for_keepers(marked: Iterable[MarkedProcess]) -> None:
+    """Give the keepers among some processes time to end their servers. Only they can find all of those processes."""
+    pids = list[int]()
+    for entry in marked:
+        with suppress(psutil.Error):
+            if server_keeper.__name__ in entry.process.cmdline():
+                pids.append(entry.process.pid)
+    deadline = time.monotonic() + KEEPER_SECONDS
+    while time.monotonic() < deadline and any(map(is_alive, pids)):
+        time.sleep(0.02)
 
 
 def kill_processes(marked: Iterable[MarkedProcess], wait_seconds: float = 0.0) -> None:

@@ -9,6 +9,7 @@ import shlex
 import stat
 import tomllib
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Self
 
@@ -118,6 +119,13 @@ def read_server_file(path: Path) -> dict[str, ServerEntry]:
         raise BadDataError(f"{path}: {key}: {reason}", format_edit_hint(path)) from None
     except (TextError, ValueError, RecursionError) as error:
         raise BadDataError(f"{path}: invalid TOML: {error}", format_edit_hint(path)) from None
+
+
+def mentions_model(path: Path, name: str) -> bool:
+    """Return whether a file, which may be invalid, has a model's name as a string."""
+    with suppress(OSError), path.open("rb") as file:
+        return re.search(rf"[\"']{re.escape(name)}[\"']".encode(), file.read(_MAX_FILE_BYTES)) is not None
+    return False
 
 
 def expand_macros(text: str, values: Mapping[str, str]) -> str:

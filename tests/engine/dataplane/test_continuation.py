@@ -32,6 +32,17 @@ def test_each_attempt_gets_all_earlier_text_and_the_remaining_limit(attempts):
     assert (response.text, total.prompt_tokens, total.tokens) == ("".join(delivered), 5, len(delivered))
 
 
+@given(st.lists(st.sampled_from(["x", "\n", "  ", " y"]), min_size=1, max_size=8), st.integers(0, 8))
+def test_white_space_at_the_break_is_not_repeated(tokens, n_sent):
+    whole, sent = "".join(["if", *tokens]), "".join(["if", *tokens[:n_sent]])
+    response = ResponseTracker(ChatParams(messages=(QUESTION,)), 0)
+    response.add_chunk(make_text(sent), 1)
+    response.continue_from_text()
+    rest = whole.removeprefix(response.start_attempt("hosted:s").messages[-1].content.strip())
+    chunks = filter(None, (response.add_chunk(make_text(character), 1) for character in rest))
+    assert sent + "".join(chunk.text for chunk in chunks) == whole == response.text
+
+
 @pytest.mark.parametrize(
     ("options", "chunks"),
     [

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import Device, DeviceReservation
-from exo_cli.engine.core.engines import engine_profile
+from exo_cli.engine.core.engines import engine_profile, find_server
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.failure_causes import PASSING_CAUSES
 from exo_cli.engine.core.instance import Instance, Shard
@@ -116,6 +116,9 @@ class Ledger:
             if shard.node_id in self._facts:
                 claim = self.read_claim(instance, shard)
                 self._reserved[shard.node_id].update(self.list_charges(claim))
+                for pool in self._list_exclusive_pools(instance, shard):
+                    reserved = self._reserved[shard.node_id]
+                    reserved[pool] = max(reserved[pool], self.measure_pool(shard.node_id, pool))
         self._accounts = dict[str, dict[str, _Account]]()  # This and `_budgets` are caches, by node ID.
         self._budgets = dict[str, Budget]()
 
@@ -147,6 +150,15 @@ class Ledger:
             for reservation, excess in zip(shard.devices, excess_by_device, strict=True)
         )
         return Claim(shard.node_id, total_bytes + sum(excess_by_device), enlarged_reservations)
+
+    def _list_exclusive_pools(self, instance: Instance, shard: Shard) -> list[str]:
+        """Return the pools that a hosted server holds whole, and so also whatever becomes free in them later."""
+        facts = self._facts[shard.node_id]
+        server = find_server(instance.engine, instance.model_card.model_id, facts)
+        if server is None or facts.max_memory_bytes:  # That limit does not change, and the server has all of it.
+            return []
+        cards = [gpu.device_id for gpu in shard.devices] if server.vram_bytes is None else []
+        return [RAM, *cards] if server.ram_bytes is None else cards
 
     def list_charges(self, claim: Claim) -> dict[str, int]:
         """Return the bytes that a shard takes from each pool. What is on a discrete GPU is not charged to the RAM."""

@@ -16,6 +16,7 @@ from exo_cli.engine.core.model_spec import ModelSpec
 from exo_cli.engine.core.placement.command_line import format_model_table, format_toml_pairs
 from exo_cli.engine.core.scheduler.hosts import host_names
 from exo_cli.engine.core.scheduler.model_specs import is_broken
+from exo_cli.engine.core.scheduler.server_choice import list_servers
 from exo_cli.engine.core.state import State
 
 
@@ -53,7 +54,7 @@ def _count_unloaded(state: State, declaration: Declaration) -> list[int]:
 def _describe_spec(state: State, spec: ModelSpec) -> ModelSpec:
     """Return a spec with the current names of its nodes. It states the engine unless that can only be mlx."""
     has_choice = not engine_profile(spec.engine).is_default or spec.model_card.source == "gguf"
-    stated = (*spec.stated, "engine") if has_choice else spec.stated
+    stated = (*spec.stated, "engine") if has_choice or list_servers(state, [spec.model_id]) else spec.stated
     return copy_with(spec, {"stated": stated, "node_names": host_names(state, spec.nodes)})
 
 

@@ -44,6 +44,7 @@ def edit_declaration(state: State, command: PlaceInstance, command_id: str = "dr
     own = describe_command(state, command) if command.stated is None else build_spec(state, command, 1, command.stated)
     previous = get_declaration(state, own.model_id)
     declared = get_declaration(state, command.other_format or own.model_id).revision.specs
+    declared = tuple(_follow_format(spec, own.model_id) for spec in declared)
     specs, position = _edit_specs(declared, own, adds_replica=command.new)
     is_change = bool(previous.error_message) or previous.revision.specs != tuple(specs)
 
@@ -61,6 +62,13 @@ def edit_declaration(state: State, command: PlaceInstance, command_id: str = "dr
     replica = replicas[-1] if command.new else min(replicas, key=_rank_replica)
     changes = [change.as_revision("place") for change in changes]
     return Edit(tuple(changes), is_change, group, replica, placements.get(replica.placement_id))
+
+
+def _follow_format(spec: ModelSpec, model_id: str) -> ModelSpec:
+    """Return a hosted server's spec under the ID of the format that joins it. The server has its own files."""
+    if spec.model_card.server is None:
+        return spec
+    return copy_with(spec, {"model_card": copy_with(spec.model_card, {"model_id": model_id})})
 
 
 def _rank_replica(replica: Replica) -> tuple[int, bool]:

@@ -162,9 +162,10 @@ def find_candidates(state: State, request: RouteRequest, is_name_of: NameMatcher
         if request.model is None and instance.model_card.model_id.startswith(SELF_TEST_PREFIX):
             return False  # A model of `exo doctor --self-test` is never the default.
         is_server_down = instance.is_adopted and not is_serving(state, instance)
-        if is_server_down and request.may_place and request.model:
-            declared = (view for view in iter_replicas(state) if view.is_declared)
-            if any(runs_model(each, request.model, is_name_of) for each in declared):
+        is_host_away = instance.is_foreign and instance.instance_id not in state.instances
+        if (is_server_down or is_host_away) and request.may_place and request.model:
+            others = (view for view in iter_replicas(state) if view.placement_id != instance.placement_id)
+            if any(each.is_declared and runs_model(each, request.model, is_name_of) for each in others):
                 return False  # The owner's own replica can return instead.
         is_capable = request.capability in instance_capabilities(state, instance)
         has_context = instance.context_tokens >= (request.context_tokens or 1)

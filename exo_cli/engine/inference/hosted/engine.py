@@ -107,7 +107,7 @@ class HostedEngine:
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         if not self._is_adopted:
-            self._process = HostedProcess(self._server_name)
+            self._process = HostedProcess(self._server_name, self._config.instance.model_card.model_id)
             self._as_loaded = self._process.wait_until_ready(on_progress, cancelled)
             self._update_server(self._as_loaded)
             return LoadResult(model_bytes=0, note=f"hosted as {self._server_name}")

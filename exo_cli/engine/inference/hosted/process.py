@@ -17,13 +17,13 @@ import time
 from concurrent.futures import Future, wait
 from contextlib import suppress
 
-import psutil
-
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.hosting import HOSTED_SERVER
 from exo_cli.engine.inference import Cancelled, EngineError, HostedServerError, OperationCancelledError, Progress
+from exo_cli.engine.store.catalogue import list_model_ids
 from exo_cli.engine.system import server_keeper
+from exo_cli.engine.system.hardware import interface_addresses
 from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.machine.cpu_threads import THREAD_VARIABLES
 from exo_cli.engine.system.process_activity import ProcessSampler, read_stall_override
@@ -47,9 +47,9 @@ _KEEPER_ARGV = (sys.executable, "-P", "-m", server_keeper.__name__)
 class HostedProcess:
     """Starts the server that `servers.toml` declares under a name. Raises EngineError if it cannot."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, model_id: str) -> None:
         self._subject = f"{HOSTED_SERVER} {name}"
-        self._entry = entry = self._read_entry(name)
+        self._entry = entry = self._read_entry(name, model_id)
         self._port = _find_free_port()
         self._key = entry.api_key or secrets.token_hex(16)
         self._n_lines = 0
@@ -79,13 +79,13 @@ class HostedProcess:
         self._reader = threading.Thread(target=self._copy_output, daemon=True)
         self._reader.start()
 
-    def _read_entry(self, name: str) -> ServerEntry:
+    def _read_entry(self, name: str, model_id: str) -> ServerEntry:
         try:
             entries = read_server_file(find_paths().servers_file)
         except ExoError as error:
             raise self._start_error("is in an invalid servers.toml", error.message) from None
-        if name not in entries:
-            raise self._start_error("is no longer in servers.toml")
+        if name not in entries or model_id not in list_model_ids(entries[name].served_as):
+            raise self._start_error(f"is no longer declared as {model_id} in servers.toml")
         return entries[name]
 
     def _start_error(self, problem: str, private_detail: str = "") -> EngineError:
@@ -116,7 +116,6 @@ class HostedProcess:
         while not wait([probe], _SAMPLE_SECONDS).done:
             if cancelled():
                 raise OperationCancelledError("load")
-            self._check_address()
             activity = sampler.sample(find_children=True)
             now = time.monotonic()
             if self._n_lines > n_lines or activity.has_disk_io or activity.cpu_seconds > _MIN_CPU_SHARE:
@@ -126,7 +125,6 @@ class HostedProcess:
                 raise self._start_error(f"never became healthy, and showed no progress for {idle_seconds:g} s")
             if now - started_at > MAX_LOAD_SECONDS:
                 raise self._start_error(f"never became healthy in {MAX_LOAD_SECONDS:g} s")
-        self._check_address()
         return probe.result()
 
     def _probe(self, result: Future[RemoteServer]) -> None:
@@ -150,13 +148,15 @@ class HostedProcess:
             n_slots=entry.parallel or 1,
             has_fixed_slots=entry.parallel is not None,
         )
+        if not _accepts_connections("127.0.0.1", self._port):
+            return None
+        self._check_address()
         try:
             names = list(list_models(server))
         except OSError as error:
             if isinstance(error, StatusError) and error.status in {401, 403}:
                 raise self._start_error("has its own key, which servers.toml must give as api-key") from None
             return None
-        self._check_address()
         try:
             server = run_model(identify_server(server.amend(model=self._select_model(names))))
         except StatusError as error:
@@ -186,10 +186,9 @@ class HostedProcess:
 
     def _check_address(self) -> None:
         """Refuse a server that other machines can reach: its key protects only some routes, if it takes one at all."""
-        with suppress(psutil.NoSuchProcess):
-            for process in psutil.Process(self.pid).children(recursive=True):
-                if any(_is_exposed(address, self._port) for address in _list_listeners(process)):
-                    raise self._start_error("listens on the network, so give its command the host 127.0.0.1")
+        for address in interface_addresses():  # A container's port belongs to none of the server's processes.
+            if not ipaddress.ip_address(address).is_loopback and _accepts_connections(address, self._port):
+                raise self._start_error("listens on the network, so give its command the host 127.0.0.1")
 
     def _wait_for_exit(self, seconds: float | None = _EXIT_SECONDS) -> bool:
         with suppress(subprocess.TimeoutExpired):
@@ -228,12 +227,7 @@ def _find_free_port() -> int:
         return int(listener.getsockname()[1])
 
 
-def _list_listeners(process: psutil.Process) -> list[tuple[str, int]]:
-    with suppress(psutil.Error):
-        connections = process.net_connections("tcp")
-        return [each.laddr for each in connections if each.status == psutil.CONN_LISTEN]
-    return []
-
-
-def _is_exposed(address: tuple[str, int], port: int) -> bool:
-    return address[1] == port and not ipaddress.ip_address(address[0]).is_loopback
+def _accepts_connections(address: str, port: int) -> bool:
+    with suppress(OSError), socket.create_connection((address, port), _POLL_SECONDS):
+        return True
+    return False

@@ -8,7 +8,7 @@ import trio
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.desired_state import iter_replicas
 from exo_cli.engine.core.engines import HOSTED, engine_name, server_engine
-from exo_cli.engine.core.errors import NotFoundError, UsageError
+from exo_cli.engine.core.errors import ExoError, NotFoundError, UsageError
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.hosting import HostedServer
 from exo_cli.engine.core.placement.engines import AUTO
@@ -21,11 +21,11 @@ from exo_cli.engine.core.scheduler.server_choice import (
     list_servers,
 )
 from exo_cli.engine.core.state import State
-from exo_cli.engine.rpc.catalog_names import resolve_stored_name
+from exo_cli.engine.rpc.catalog_names import choose_default_id
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.store.catalogue import list_model_ids
 from exo_cli.engine.store.hosted_servers import describe_servers
-from exo_cli.engine.system.server_file import format_edit_hint
+from exo_cli.engine.system.server_file import format_edit_hint, mentions_model
 
 _REPORT_SECONDS = 5.0
 
@@ -56,12 +56,16 @@ async def publish_servers(node: RpcContext) -> None:
 async def choose_server(node: RpcContext, name: str, params: rpc.PlaceParams) -> ServerChoice | None:
     """Return the server for a request, or None if it is for exo's own engines.
 
-    Raises ExoError if `servers.toml` is invalid, or if the request names a server that cannot take it.
+    Raises ExoError if its entry in `servers.toml` is invalid, or if it names a server that cannot take it.
     """
     engine = node.engine_name(params.get("engine"))
     if engine != AUTO and engine_name(engine) != HOSTED:
         return None
-    await publish_servers(node)
+    try:
+        await publish_servers(node)
+    except ExoError:  # A mistake in the file must not hold up the models that it does not concern.
+        if engine != AUTO or await trio.to_thread.run_sync(mentions_model, node.paths.servers_file, name):
+            raise
     state = node.state
     placed_from_path = (view.served_card.model_id for view in iter_replicas(state) if view.served_card.path == name)
     model_ids = [*list_model_ids(name), *placed_from_path]
@@ -72,7 +76,7 @@ async def choose_server(node: RpcContext, name: str, params: rpc.PlaceParams) ->
         if not servers or unusable_flag:
             return None
     else:
-        servers = [each for each in list_servers(state, model_ids) if engine in {HOSTED, server_engine(each)}]
+        servers = _list_named_servers(state, model_ids, engine, params)
         if not servers:
             hint = Hint(format_edit_hint(node.paths.servers_file), "on the machine that has the server")
             raise NotFoundError(f"no node's servers.toml declares {engine!a} as {name!a}", hint)
@@ -82,6 +86,14 @@ async def choose_server(node: RpcContext, name: str, params: rpc.PlaceParams) ->
     server = servers[0]
     card = build_server_card(server, await _choose_model_id(node, name, model_ids, server))
     return ServerChoice(server_engine(server), card, without_context)
+
+
+def _list_named_servers(
+    state: State, model_ids: Sequence[str], engine: str, params: rpc.PlaceParams
+) -> list[HostedServer]:
+    """Return the servers that `--engine` can mean. If the requested nodes have none, placement says so."""
+    declared = list_servers(state, model_ids, params.get("nodes") or ()) or list_servers(state, model_ids)
+    return [each for each in declared if engine in {HOSTED, server_engine(each)}]
 
 
 def _list_default_servers(state: State, model_ids: Sequence[str], params: rpc.PlaceParams) -> list[HostedServer]:
@@ -95,8 +107,10 @@ def _list_default_servers(state: State, model_ids: Sequence[str], params: rpc.Pl
 
 
 async def _choose_model_id(node: RpcContext, name: str, model_ids: Sequence[str], server: HostedServer) -> str:
-    """Return the format of a catalog name that the model's other replicas have, or would get without a download."""
+    """Return the format of a catalog name that the model's other replicas have, or would get."""
     candidates = [model_id for model_id in model_ids if model_id in server.model_ids]
-    preferred = [view.served_card.model_id for view in iter_replicas(node.state)]
-    preferred.append(await resolve_stored_name(node, name))
-    return next((model_id for model_id in preferred if model_id in candidates), candidates[0])
+    for view in iter_replicas(node.state):
+        if view.served_card.model_id in candidates:
+            return view.served_card.model_id
+    default_id = await choose_default_id(node, name)
+    return default_id if default_id in candidates else candidates[0]

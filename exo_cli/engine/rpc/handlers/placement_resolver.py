@@ -257,10 +257,9 @@ def _is_adoption(params: rpc.PlaceParams) -> bool:
     return engine_name(params.get("engine") or AUTO) == ADOPTED
 
 
-def _keeps_format(spec: ModelSpec, given: Mapping[str, object]) -> bool:
-    """Return whether a `place` is about the declared format. A replica beside a server has that one's."""
-    joins_server = spec.model_card.server is not None and bool(given.get("new"))
-    return joins_server or given.get("engine", spec.engine) == spec.engine
+def _leaves_engine_open(spec: ModelSpec) -> bool:
+    """Return whether a spec has a hosted server only by default. That may be gone, or not suit other options."""
+    return spec.model_card.server is not None and "engine" not in spec.stated
 
 
 def _recall_command(state: State, view: ReplicaView) -> PlaceInstance:
@@ -372,9 +371,10 @@ class PlacementResolver:
             kept["nodes"] = member_ids if member_ids and not command.layers else list(command.nodes)
             kept = {key: value for key, value in kept.items() if key not in list_reset_keys(given)}
             self._add_remote_cards(spec)
-            if spec.model_card.server and "engine" not in spec.stated:  # The new options may rule the server out.
+            if _leaves_engine_open(spec):
                 del kept["engine"]
-            if not name.startswith("/") and _keeps_format(spec, given):
+            has_same_engine = given.get("engine", spec.engine) == spec.engine
+            if has_same_engine and not name.startswith("/") and not spec.model_card.server:
                 name = format_model_argument(spec.model_card)
         stated = tuple(key for key in OPTION_KEYS if key in given)
         return name, cast("rpc.PlaceParams", kept | given), stated
@@ -391,6 +391,8 @@ class PlacementResolver:
         state = self._node.state
         options: dict[str, Any] = place_params(command)
         options |= {"nodes": list(command.nodes), "keep_alive_seconds": command.keep_alive_seconds or 0}
+        if _leaves_engine_open(view.spec) and command.model_card.server:
+            del options["engine"]
         merged: dict[str, Any] = options | {key: value for key, value in params.items() if value is not None}
         if command.context_tokens:  # A request's context is only a minimum.
             merged["context_tokens"] = max(merged["context_tokens"], command.context_tokens)

@@ -45,3 +45,11 @@ def test_server_on_a_mac_leaves_nothing_for_mlx_by_default():
     state, plan = plan_on(make_unified_machine("pc", 64, 48))
     state.instances["i"] = plan.to_instance("x")
     assert (plan.missing_bytes, Ledger(state).for_engine("pc", "mlx").usable_bytes) == (0, 0)
+
+
+def test_memory_that_becomes_free_later_also_belongs_to_the_server():
+    state, plan = plan_on(make_machine("pc", 64, make_card_device(12, free_bytes=4 * GIB)), ram_bytes=GIB)
+    after_game = state.nodes["pc"].facts.model_copy(update={"devices": (make_card_device(12),)})
+    state = make_state(nodes={"pc": after_game}, instances=[plan.to_instance("x")])
+    budget = Ledger(state).budget("pc")
+    assert budget["gpu0"] == 0 < budget[RAM]
