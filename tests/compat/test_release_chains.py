@@ -43,6 +43,9 @@ class Owner(Operator):
         super().__init__(state, {})
         self.store = LoggedStore(state)
 
+    async def publish_servers(self):
+        pass
+
     def engine_name(self, requested):
         return next(iter_replicas(self.state)).spec.engine
 

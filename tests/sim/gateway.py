@@ -148,6 +148,9 @@ class _HandlerHost:
     def isolation_problem(self):
         return None
 
+    async def publish_servers(self):
+        pass
+
     def engine_name(self, requested):
         return requested or "auto"
 

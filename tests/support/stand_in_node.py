@@ -111,6 +111,9 @@ class StandInNode:
 
     # What the handlers require of a node
 
+    async def publish_servers(self):
+        pass
+
     def engine_name(self, requested):
         return requested or "auto"
 

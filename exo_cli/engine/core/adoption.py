@@ -86,7 +86,7 @@ def list_ignored_options(server: ServerProfile, params: ChatParams) -> list[str]
         applied.discard("think")
     if server.kind == "ollama" and params.reasoning_effort in OLLAMA_LEVELS:
         applied.add("reasoning_effort")
-    if has_raw_route(server):
+    if has_raw_route(server) and not params.count_only:
         applied.add("raw")
     options = collect_options(params).items()
     return [name for name, value in options if name not in applied and value != neutral.get(name)]

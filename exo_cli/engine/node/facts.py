@@ -37,6 +37,7 @@ from exo_cli.engine.system.software.llama_version import caches_experts_in_graph
 
 FACTS_REFRESH_SECONDS = 10.0
 INTERFACE_POLL_SECONDS = 1.0
+_LOGGING_SECONDS = 5.0
 _LOG = logging.getLogger(__name__)
 
 
@@ -186,6 +187,20 @@ class FactsReporter:
             with suppress(OSError):  # e.g. too many open files; keep the previous facts
                 facts = await self._probe.probe(self._event_loop.replica.address, self._refresh_runners())
                 await self._event_loop.enqueue(FactsChanged(facts))
+
+    async def report_servers(self, servers: tuple[HostedServer, ...]) -> None:
+        """Report at once unless the state has these servers, and wait briefly until it does."""
+        replica = self._event_loop.replica
+
+        def is_outdated() -> bool:
+            member = replica.state.nodes.get(replica.node_id)
+            return member is not None and member.facts.servers != servers
+
+        if is_outdated():
+            with trio.move_on_after(_LOGGING_SECONDS):
+                await self.report()
+                while is_outdated():
+                    await self._event_loop.wait_changed(_LOGGING_SECONDS)
 
     def _refresh_runners(self) -> list[RunnerProcess]:
         """Rebuild `_runners_by_pid`. Return those runners, then the GPU runners of the other nodes on this host."""

@@ -85,6 +85,7 @@ from exo_cli.engine.runner.launch import StandbyRunner, runner_environment
 from exo_cli.engine.runner.protocol import Memory
 from exo_cli.engine.runner.speed_probe import subtract_reservations
 from exo_cli.engine.runner.supervisor import ProcessHost
+from exo_cli.engine.store.hosted_servers import describe_servers
 from exo_cli.engine.store.models import ModelStore
 from exo_cli.engine.system.filesystem.log_files import NodeLogFile
 from exo_cli.engine.system.home.cluster_files import load_user_key, read_secret
@@ -443,10 +444,13 @@ class Node:
         self._facts_probe.is_on_demand = False
         if not only_in_log:
             self._lifetime.is_on_demand = False
-        await self.report_facts()
-
-    async def report_facts(self) -> None:
         await self._facts_reporter.report()
+
+    async def publish_servers(self) -> None:
+        """Wait until the state has the servers that `servers.toml` now declares. Raises ExoError if it is invalid."""
+        await self._facts_reporter.report_servers(
+            await trio.to_thread.run_sync(describe_servers, self.paths.servers_file)
+        )
 
     async def wait_until_quiet(self) -> None:
         """Wait until no other command has a call running on this on-demand node."""

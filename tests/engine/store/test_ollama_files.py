@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
+import trio
 
 from exo_cli.engine.core.errors import InfeasibleError
 from exo_cli.engine.core.models.gguf_header import Header
@@ -90,6 +91,7 @@ async def test_listing_and_placing_name_the_catalogs_model_of_that_size(tmp_path
     tensors = [*TENSORS, *(pack_tensor_info(f"v.blk.{i}.ln1.weight", (1,), 0, 0) for i in range(card.n_layers))]
     write_ollama_model(tmp_path, "registry.ollama.ai/library/qwen3.6/27b").write_bytes(make_gguf(metadata, tensors))
     node = SimpleNamespace(node_id="a", state=State(), store=make_store(tmp_path), engine_name=lambda name: name)
+    node.publish_servers = trio.lowlevel.checkpoint
     [item] = (await LocalModelHandlers(node).models({}, None))["items"]
     assert (item["state"], item["capabilities"]) == ("unsupported", [])
     assert item["warning"].endswith("exo place qwen3.6-27b")

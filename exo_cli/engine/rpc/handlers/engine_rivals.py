@@ -22,7 +22,6 @@ from exo_cli.engine.core.scheduler.server_choice import find_unusable_flag, list
 from exo_cli.engine.core.scheduler.tuning import Rival, build_rival
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import RpcContext
-from exo_cli.engine.rpc.handlers.hosted_models import publish_servers
 from exo_cli.engine.rpc.handlers.instances import cards_without_digest
 from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver, ResolvedPlacement, plan_in_thread
 
@@ -36,7 +35,7 @@ class EngineRival(NamedTuple):
 
 async def list_engine_rivals(node: RpcContext, instance: Instance) -> list[EngineRival]:
     """Return the engines that could replace a model's only replica, within what its owner has declared."""
-    await publish_servers(node)
+    await node.publish_servers()
     model_id = instance.served_card.model_id
     spec = widen_spec(node.state, instance)
     is_free = "engine" not in spec.stated and not find_unusable_flag(option_values(spec, PlacementOptions))

@@ -24,10 +24,7 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.catalog_names import choose_default_id
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.store.catalogue import list_model_ids
-from exo_cli.engine.store.hosted_servers import describe_servers
 from exo_cli.engine.system.server_file import format_edit_hint, mentions_model
-
-_REPORT_SECONDS = 5.0
 
 
 class ServerChoice(NamedTuple):
@@ -36,21 +33,6 @@ class ServerChoice(NamedTuple):
     engine: str
     card: ModelCard
     params: rpc.PlaceParams
-
-
-async def publish_servers(node: RpcContext) -> None:
-    """Wait until the state has this node's servers as the file now declares them. Raises ExoError if it is invalid."""
-    servers = await trio.to_thread.run_sync(describe_servers, node.paths.servers_file)
-
-    def is_outdated() -> bool:
-        member = node.state.nodes.get(node.node_id)
-        return member is not None and member.facts.servers != servers
-
-    if is_outdated():
-        with trio.move_on_after(_REPORT_SECONDS):
-            await node.report_facts()
-            while is_outdated():
-                await node.wait_changed(_REPORT_SECONDS)
 
 
 async def choose_server(node: RpcContext, name: str, params: rpc.PlaceParams) -> ServerChoice | None:
@@ -62,7 +44,7 @@ async def choose_server(node: RpcContext, name: str, params: rpc.PlaceParams) ->
     if engine != AUTO and engine_name(engine) != HOSTED:
         return None
     try:
-        await publish_servers(node)
+        await node.publish_servers()
     except ExoError:  # A mistake in the file must not hold up the models that it does not concern.
         if engine != AUTO or await trio.to_thread.run_sync(mentions_model, node.paths.servers_file, name):
             raise

@@ -31,7 +31,7 @@ from exo_cli.engine.rpc.node_json import _instance_faults
 from exo_cli.engine.store.catalogue import load_catalog
 from tests.sim.rollouts import Operator
 from tests.support import reconciling
-from tests.support.builders import MIB, make_record, make_state, make_status
+from tests.support.builders import MIB, make_adopted_card, make_record, make_state, make_status
 from tests.support.machines import make_machine
 from tests.support.reconciling import declared_specs
 from tests.support.stand_in_node import CatalogStore
@@ -262,7 +262,7 @@ def test_adopted_replica_is_deleted_only_by_prune():
     cluster = Cluster(a=3)
     cluster.settle(table(128))
     [native] = cluster.state.instances.values()
-    card = native.model_card.model_copy(update={"server": {"kind": "ollama"}})
+    card = native.model_card.model_copy(update={"server": make_adopted_card("a").server})
     shards = (native.shards[0].model_copy(update={"runner_id": "adopted-0"}),)
     placement = native.placement.model_copy(update={"placement_id": "adopted"})
     fields = {"instance_id": "adopted", "model_card": card, "shards": shards, "placement": placement}

@@ -207,7 +207,7 @@ def test_each_adopted_server_is_tried_and_then_has_its_own_speed():
     assert cluster.choose(make_chat("hi")) == "i"
 
 
-@pytest.mark.parametrize(("options", "count"), [({}, 3), ({"raw": True}, 2), ({"logit_bias": ((1, 1),)}, 2)])
+@pytest.mark.parametrize(("options", "count"), [({}, 3), ({"top_logprobs": 1}, 2), ({"logit_bias": ((1, 1),)}, 2)])
 def test_request_avoids_a_server_that_would_refuse_or_ignore_part_of_it(options, count):
     cluster = Cluster()
     adopt(cluster, "k")

@@ -10,6 +10,7 @@ import gguf
 import mlx.core as mx
 import numpy as np
 import pytest
+import trio
 from gguf import GGMLQuantizationType as Type
 from tokenizers import Tokenizer
 
@@ -243,6 +244,7 @@ async def plan_placement(monkeypatch, card, headers, engine, **facts):
     node = SimpleNamespace(
         state=state, store=store, options=options, engine_name=str, has_cluster_secret=False, node_id="a"
     )
+    node.publish_servers = trio.lowlevel.checkpoint
     monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
     reply = await instances.InstanceHandlers(node).place_model({"model": "m", "engine": engine, "dry_run": True})
     return reply["item"]

@@ -86,6 +86,9 @@ class FakeNode(RoutingNode):
     def start_speed_probe(self):
         return False
 
+    async def publish_servers(self):
+        pass
+
     def engine_name(self, _engine):
         return "mlx"
 
