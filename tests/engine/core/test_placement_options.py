@@ -36,7 +36,9 @@ def test_an_option_is_named_in_few_files():
     comparers += ("scheduler/spec_differences.py",)
     # This tells by the value whether an old llama.cpp would overrun a remote GPU.
     guards = ("proposers/rpc_builds.py",)
-    others = [path for path in files if not any(map(path.match, choosers + comparers + guards))]
+    # These say which engines apply it.
+    descriptors = ("core/engine_descriptor.py", "core/engines.py")
+    others = [path for path in files if not any(map(path.match, choosers + comparers + guards + descriptors))]
     assert 0 < sum("kv_bits" in path.read_text("utf-8") for path in others) <= 10
 
 

@@ -89,7 +89,8 @@ class ModelInfoHandlers:
     async def _read_unplaced_card(self, name: str) -> ModelCard:
         if choice := await choose_server(self._node, name, {}):
             return choice.card
-        return await self._node.store.resolve(await require_stored(self._node, name))
+        stored_name = await require_stored(self._node, name)
+        return await self._node.store.resolve(stored_name)
 
     async def _find_file_info(self, card: ModelCard, rank0: Shard | None, *, may_ask_peer: bool) -> rpc.ModelInfo:
         """Return what a model's files show, on this node or else on that of rank 0."""

@@ -90,7 +90,7 @@ def test_probe_finds_llamacpp_without_mlx(tmp_path):
     capabilities = json.loads(
         subprocess.run(build_runner_argv("--probe"), capture_output=True, timeout=60, check=True, env=env).stdout
     )
-    assert sorted(capabilities["engines"]) == ["adopted", "llamacpp", "scripted"]
+    assert sorted(capabilities["engines"]) == ["adopted", "hosted", "llamacpp", "scripted"]
     assert capabilities["backends"] == [], "the node adds that of llama.cpp, from the devices that it selects"
     assert "ImportError: no mlx" in capabilities["fault"]
 

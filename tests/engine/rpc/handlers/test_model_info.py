@@ -22,6 +22,7 @@ async def test_node_without_files_gets_capabilities_from_rank_0(tmp_path):
     def make_handlers(node_id, path):
         store = SimpleNamespace(names=set, presets={}, find=lambda *_: path, models=lambda _name: [])
         node = SimpleNamespace(node_id=node_id, state=state, store=store, request_peer=request_peer, temporary=None)
+        node.engine_name = lambda _: "mlx"
         return ModelInfoHandlers(node)
 
     owner, other = make_handlers("a", write_gguf_model(tmp_path / "m.gguf")), make_handlers("b", None)
