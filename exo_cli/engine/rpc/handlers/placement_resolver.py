@@ -15,7 +15,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.declaration import Source
 from exo_cli.engine.core.desired_state import ReplicaView, list_model_instances, placement_status
 from exo_cli.engine.core.diagnostics import NODE_LOST
-from exo_cli.engine.core.engines import ADOPTED, ENGINES, engine_name, engine_profile
+from exo_cli.engine.core.engines import ADOPTED, ENGINES, HOSTED, engine_name, engine_profile
 from exo_cli.engine.core.errors import (
     AuthError,
     ConflictError,
@@ -51,6 +51,7 @@ from exo_cli.engine.core.scheduler.instances import find_existing_instance, plan
 from exo_cli.engine.core.scheduler.model_specs import load_command, replacement_command, restore_command, spec_command
 from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, Variant, choose_variant, plan_request
+from exo_cli.engine.core.scheduler.server_choice import find_unusable_flag
 from exo_cli.engine.core.scheduler.tuning import apply_race, apply_tuning
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.catalog_names import (
@@ -373,6 +374,8 @@ class PlacementResolver:
             self._add_remote_cards(spec)
             if _leaves_engine_open(spec):
                 del kept["engine"]
+            if engine_name(given.get("engine", AUTO)) == HOSTED:  # The options of exo's engines do not carry over.
+                kept = {key: value for key, value in kept.items() if not find_unusable_flag({key: value})}
             has_same_engine = given.get("engine", spec.engine) == spec.engine
             if has_same_engine and not name.startswith("/") and not spec.model_card.server:
                 name = format_model_argument(spec.model_card)
