@@ -27,7 +27,7 @@ from tests.models.model_cache import ModelCache
 from tests.support.hosting import build_real_entry, declare
 
 KIND = os.environ.get("HOSTED_SERVER", "llama-server")
-SIZE, _, PRESET = os.environ.get("HOSTED_MODEL", "1.7b:Q4_K_M").partition(":")
+SIZE, _, PRESET = os.environ.get("HOSTED_MODEL", "1.7b:Q8_0").partition(":")
 KEY, N_STREAMS, CONTEXT_TOKENS, OUTPUT_TOKENS = "bench", 4, 2048, 48
 N_HISTORY_LINES, N_RESULT_LINES = 40, 12
 HOUSEHOLD_SECONDS = 90.0

@@ -58,7 +58,9 @@ def build_real_entry(kind, home, gguf, folder, *, context=1024, n_slots=4, threa
     """Return the table of a real server: `llama-server` or a fork, for `gguf`; `ollama`; or `mlx-lm`, for `folder`."""
     if kind == "mlx-lm":
         command = [sys.executable, "-m", "mlx_lm", "server", "--model", str(folder), "--port", "${PORT}"]
-        return {"command": shlex.join(command), "model": str(folder.resolve()), "context": context, "parallel": n_slots}
+        entry = {"command": shlex.join(command), "model": str(folder.resolve()), "context": context}
+        # The server cannot list its models unless a Hugging Face cache exists.
+        return entry | {"parallel": n_slots, "env": {"HF_HUB_CACHE": str(folder.resolve())}}
     if kind == "ollama":
         return _build_ollama_entry(home, gguf, threads) | {"context": context}
     command = [require_program("llama-server"), "-m", gguf, "-t", threads, "-c", context * n_slots, "-np", n_slots]
