@@ -39,7 +39,7 @@ class Endpoint(NamedTuple):
     model: str
 
     def complete(self, text: str) -> None:
-        """Stream an answer that goes on counting, and so always reaches its token limit."""
+        """Stream an answer that keeps counting, and so always reaches its token limit."""
         counting = ", ".join(map(str, range(1, 41)))
         example = [{"role": "user", "content": "Count to 40."}, {"role": "assistant", "content": counting}]
         messages = [*example, {"role": "user", "content": f"{text}\nCount to 40."}]

@@ -301,7 +301,7 @@ def instance_status(state: State, instance: Instance) -> tuple[str, str]:
         return download_status
     for runner in runners:
         if runner is not None and isinstance(runner.status, RunnerLoading):
-            if instance.is_foreign:  # Its count only shows that the load goes on.
+            if instance.is_foreign:  # Its count only signals that the load is active.
                 return "loading", "waiting for its server"
             return "loading", f"loading layer {runner.status.layers_loaded}/{runner.status.total_layers}"
     if blocked_edge := find_blocked_hop(state, instance):

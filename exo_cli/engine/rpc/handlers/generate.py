@@ -342,7 +342,7 @@ class _Generation:
                 can_go_on = response.can_resume or (route.instance.is_foreign and response.continuation is not None)
                 if not can_go_on or is_this_node_stopping:
                     raise
-                n_tokens = response.n_tokens  # A continuation from text counts anew.
+                n_tokens = response.n_tokens  # A continuation from text restarts the count.
                 route = await self._recover(error, policy, response)
                 self._save_migration(task_id, policy, response, n_tokens)
                 policy.start(self._node.state, route.instance)  # Record where the next attempt runs.

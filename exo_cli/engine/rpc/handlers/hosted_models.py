@@ -52,7 +52,8 @@ async def choose_server(node: RpcContext, name: str, params: rpc.PlaceParams) ->
     placed_from_path = (view.served_card.model_id for view in iter_replicas(state) if view.served_card.path == name)
     model_ids = [*list_model_ids(name), *placed_from_path]
     without_context = cast("rpc.PlaceParams", {key: value for key, value in params.items() if key != "context_tokens"})
-    unusable_flag = find_unusable_flag(without_context if params.get("again") else params)  # A request only wishes.
+    # The context that an inference request asks for does not rule out a server.
+    unusable_flag = find_unusable_flag(without_context if params.get("again") else params)
     if engine == AUTO:
         servers = _list_default_servers(state, model_ids, params)
         if not servers or unusable_flag:
