@@ -245,6 +245,16 @@ def test_native_replica_continues_an_answer(home, script):
     assert list_engines(home) == engines
 
 
+def test_hosted_replica_never_has_the_options_of_a_native_one(home, script):
+    declare(home, one={"command": stand_in_command(home)})
+    home.exo("place", "one", "--engine", f"scripted:{script('echo')}", "--context", "512").ok()
+    home.exo("place", "one", "--new", "--engine", "hosted").ok()
+    home.exo("place", "one", "--context", "1024").ok()
+    exported = home.exo("apply", "--export").ok().out
+    assert exported.count("context") == 1, exported
+    assert "hosted:one" in list_engines(home)
+
+
 def test_race_keeps_the_faster_server_for_later_requests(home):
     slow = {"command": stand_in_command(home, "pace=0.03"), "as": "one"}
     declare(home, slow=slow, fast={"command": stand_in_command(home), "as": "one"})

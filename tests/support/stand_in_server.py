@@ -4,7 +4,7 @@ Its answer counts to the last number in the question, and continues a final assi
 
     pace=S      seconds per token            load=S     seconds of loading, with output
     plain       pose as an unknown server    context=N  its context
-    unhealthy   answer 503 for ever          stubborn   ignore SIGTERM
+    unhealthy   print and answer 503         stubborn   ignore SIGTERM
     host=IP     where it listens
 """
 
@@ -42,6 +42,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def is_admitted(self):
         if "unhealthy" in FLAGS:
+            print("Traceback: the model is missing", flush=True)
             self.reply(503, {})
         elif self.headers["Authorization"] != f"Bearer {os.environ['VLLM_API_KEY']}":
             self.reply(401, {})

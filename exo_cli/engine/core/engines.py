@@ -63,6 +63,11 @@ class EngineProfile(EngineDescriptor):
     stand_in_card: ModelCard | None = None
 
     @property
+    def needs_gguf(self) -> bool:
+        """Whether it reads no other format."""
+        return self.formats == ("gguf",)
+
+    @property
     def converts_gguf(self) -> bool:
         """Whether it loads a GGUF file into a model of its own, which changes the sizes and may lose precision."""
         return self.architectures is not None and "gguf" in self.formats

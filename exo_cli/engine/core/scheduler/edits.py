@@ -6,6 +6,7 @@ from typing import NamedTuple
 from exo_cli.engine.core.declaration import Group, Replica, has_same_specs
 from exo_cli.engine.core.declaration_reducer import get_declaration
 from exo_cli.engine.core.desired_state import model_placements, replica_of
+from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.model_spec import OPTION_KEYS, ModelSpec
@@ -13,6 +14,7 @@ from exo_cli.engine.core.placement import without_instances
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.declarations import Change, redeclare
 from exo_cli.engine.core.scheduler.model_specs import build_spec, describe_command
+from exo_cli.engine.core.scheduler.server_choice import NATIVE_ONLY_KEYS
 from exo_cli.engine.core.state import State
 
 
@@ -32,11 +34,14 @@ class Edit(NamedTuple):
     existing: Instance | None
 
 
-def list_reset_keys(given: Collection[str]) -> set[str]:
-    """Return the options that return to their defaults, because the `given` ones choose the nodes in another way."""
+def list_reset_keys(given: Collection[str], engine: str) -> set[str]:
+    """Return the options that return to their defaults, since they conflict with the `given` ones or the `engine`."""
+    keys = set(NATIVE_ONLY_KEYS) if engine_profile(engine).memory == "budget" else set[str]()
     if "layers" in given:
-        return {"min_nodes"} - {*given}
-    return {"layers"} if {"nodes", "min_nodes"} & {*given} else set()
+        keys |= {"min_nodes"} - {*given}
+    elif "nodes" in given or "min_nodes" in given:
+        keys.add("layers")
+    return keys
 
 
 def edit_declaration(state: State, command: PlaceInstance, command_id: str = "dry-run") -> Edit:
@@ -107,16 +112,17 @@ def _edit_specs(specs: Sequence[ModelSpec], own: ModelSpec, *, adds_replica: boo
 
 def _edit_spec(spec: ModelSpec, own: ModelSpec, *, keeps_engine: bool = False) -> ModelSpec:
     """Return a spec with the options that `own` states, and with its files unless they are sized for another engine."""
-    reset_keys = list_reset_keys(own.stated)
+    keeps_engine = keeps_engine or "engine" in spec.stated
+    takes_engine = not keeps_engine or spec.engine == own.engine or "engine" in own.stated
+    reset_keys = list_reset_keys(own.stated, own.engine if takes_engine else spec.engine)
     if own.pin and "pin" in own.stated and "keep_alive_seconds" not in {*spec.stated, *own.stated}:
         reset_keys.add("keep_alive_seconds")  # A node's default does not apply to a pinned model.
-    values = {key: ModelSpec.model_fields[key].default for key in reset_keys}
-    values |= {key: getattr(own, key) for key in own.stated}
+    values = {key: getattr(own, key) for key in own.stated}
     if "nodes" in own.stated:
         values["node_names"] = own.node_names
-    keeps_engine = keeps_engine or "engine" in spec.stated
-    if not keeps_engine or spec.engine == own.engine or "engine" in own.stated:
+    if takes_engine:
         values |= {"engine": own.engine, "model_card": own.model_card, "adapter": own.adapter}
+    values |= {key: ModelSpec.model_fields[key].default for key in reset_keys}
     if "nodes" in own.stated and not own.nodes:  # An empty list allows any node again.
         reset_keys.add("nodes")
     stated = tuple(key for key in OPTION_KEYS if key in {*spec.stated, *own.stated} - reset_keys)

@@ -12,6 +12,9 @@ from exo_cli.engine.core.limits import UNKNOWN_CONTEXT_TOKENS
 from exo_cli.engine.core.placement_options import InstanceOptions, PlacementOptions, options_of
 from exo_cli.engine.core.state import State
 
+NATIVE_ONLY_KEYS = (*options_of(InstanceOptions), "context_tokens", "min_nodes")
+"""The placement options that only exo's own engines can apply. A server's command sets its own."""
+
 
 def list_servers(state: State, model_ids: Collection[str], nodes: Collection[str] = ()) -> list[HostedServer]:
     """Return the servers that are declared as any of the models, on any of `nodes` (IDs or names) or else anywhere."""
@@ -38,7 +41,7 @@ def has_replica(state: State, server: HostedServer) -> bool:
 def find_unusable_flag(options: Mapping[str, object]) -> str | None:
     """Return a flag among some placement options that only exo's own engines can apply."""
     declared = options_of(PlacementOptions)
-    for key in (*options_of(InstanceOptions), "context_tokens", "min_nodes"):
+    for key in NATIVE_ONLY_KEYS:
         if key in options and declared[key].is_set(options[key]):
             return declared[key].flag
     return None

@@ -40,7 +40,6 @@ _EXIT_SECONDS = 2.0
 _LINE_BYTES = 1 << 14
 _KEY_VARIABLES = ("LLAMA_API_KEY", "VLLM_API_KEY", "STRATA_API_KEY")
 _LOADING_STATUSES = frozenset({502, 503})
-_POLLED_ROUTE = "/v1/"
 _KEEPER_ARGV = (sys.executable, "-P", "-m", server_keeper.__name__)
 
 
@@ -53,6 +52,7 @@ class HostedProcess:
         self._port = _find_free_port()
         self._key = entry.api_key or secrets.token_hex(16)
         self._n_lines = 0
+        self._is_listening = False
         self._is_closed = False
         macros = {"PORT": str(self._port), "API_KEY": self._key, "MODEL_ID": name}
         try:
@@ -101,11 +101,11 @@ class HostedProcess:
         with self._keeper.stdout as pipe:
             while line := pipe.readline(_LINE_BYTES).decode(errors="replace"):
                 sys.stderr.write(line.replace(self._key, "KEY"))
-                if _POLLED_ROUTE not in line:  # The record of a poll is no progress.
+                if not self._is_listening:  # Later output may only be its response to our polls.
                     self._n_lines += 1
 
     def wait_until_ready(self, on_progress: Progress, cancelled: Cancelled) -> RemoteServer:
-        """Return the server once its model has answered. Output, disk reads and computation count as progress."""
+        """Return the server once its model has answered. Early output, disk I/O and computation are progress."""
         probe = Future[RemoteServer]()
         threading.Thread(target=self._probe, args=(probe,), daemon=True).start()
         stall_seconds = read_stall_override()  # The node then kills a runner, so give the reason sooner.
@@ -150,6 +150,7 @@ class HostedProcess:
         )
         if not _accepts_connections("127.0.0.1", self._port):
             return None
+        self._is_listening = True
         self._check_address()
         try:
             names = list(list_models(server))
@@ -166,7 +167,7 @@ class HostedProcess:
                 raise self._explain_early_exit() from None
             raise self._start_error(f"refused its first request with {error}", error.detail) from None
         except OSError as error:
-            sys.stderr.write(f"{_POLLED_ROUTE}chat/completions: {error}\n")
+            sys.stderr.write(f"the first request failed: {error}\n")
             time.sleep(_SAMPLE_SECONDS)
             return None
         if server.context_tokens is None:

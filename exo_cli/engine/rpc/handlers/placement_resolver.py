@@ -15,7 +15,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.declaration import Source
 from exo_cli.engine.core.desired_state import ReplicaView, list_model_instances, placement_status
 from exo_cli.engine.core.diagnostics import NODE_LOST
-from exo_cli.engine.core.engines import ADOPTED, ENGINES, HOSTED, engine_name, engine_profile
+from exo_cli.engine.core.engines import ADOPTED, ENGINES, engine_name, engine_profile
 from exo_cli.engine.core.errors import (
     AuthError,
     ConflictError,
@@ -51,7 +51,6 @@ from exo_cli.engine.core.scheduler.instances import find_existing_instance, plan
 from exo_cli.engine.core.scheduler.model_specs import load_command, replacement_command, restore_command, spec_command
 from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, Variant, choose_variant, plan_request
-from exo_cli.engine.core.scheduler.server_choice import find_unusable_flag
 from exo_cli.engine.core.scheduler.tuning import apply_race, apply_tuning
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.catalog_names import (
@@ -370,12 +369,11 @@ class PlacementResolver:
             kept = place_params(command) | {"new": False, "keep_alive_seconds": spec.keep_alive_seconds or 0}
             member_ids = [node_id for node_id in command.nodes if node_id in self._node.state.nodes]
             kept["nodes"] = member_ids if member_ids and not command.layers else list(command.nodes)
-            kept = {key: value for key, value in kept.items() if key not in list_reset_keys(given)}
+            reset_keys = list_reset_keys(given, given.get("engine", AUTO))
+            kept = {key: value for key, value in kept.items() if key not in reset_keys}
             self._add_remote_cards(spec)
             if _leaves_engine_open(spec):
                 del kept["engine"]
-            if engine_name(given.get("engine", AUTO)) == HOSTED:  # The options of exo's engines do not carry over.
-                kept = {key: value for key, value in kept.items() if not find_unusable_flag({key: value})}
             has_same_engine = given.get("engine", spec.engine) == spec.engine
             if has_same_engine and not name.startswith("/") and not spec.model_card.server:
                 name = format_model_argument(spec.model_card)
@@ -594,7 +592,7 @@ class PlacementResolver:
         The name is returned as it is if the request has an adapter, or its engine does not need the GGUF file.
         """
         engine = self._node.engine_name(params.get("engine"))
-        needs_gguf = engine_profile(engine, self._node.state.iter_facts()).formats == ("gguf",)
+        needs_gguf = engine_profile(engine, self._node.state.iter_facts()).needs_gguf
         if not (engine == AUTO or needs_gguf) or params.get("adapter") is not None:
             return ResolvedName(name)
 
@@ -624,8 +622,7 @@ class PlacementResolver:
                 return None
             has_llamacpp = any(runs_on("llamacpp", node.facts) for node in self._node.state.nodes.values())
             target_may_run_on_llamacpp = target.source == "gguf" and engine != "mlx" and has_llamacpp
-            needs_gguf = engine_profile(engine, self._node.state.iter_facts()).formats == ("gguf",)
-            if target_may_run_on_llamacpp or needs_gguf:
+            if target_may_run_on_llamacpp or engine_profile(engine, self._node.state.iter_facts()).needs_gguf:
                 name = entry.headless_gguf or entry.gguf
         return await self._resolve_card(name, engine)
 
