@@ -20,6 +20,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from bench.architectures import build_llamacpp
+from bench.gguf_models import post
 from bench.measure import Measurement, median_ratio, relative_spread
 from bench.servers import EXO, llama_server
 from tests.e2e.cluster import wait_until
@@ -30,6 +31,9 @@ from tests.support.ports import free_port
 
 ROUNDS, TOKENS, TIMEOUT_SECONDS = 3, 8, 900
 PROMPT = "What is the capital of France?"
+SYSTEM_PROMPT = "You are a helpful AI assistant named SmolLM, trained by Hugging Face"
+"""What the file's own template adds. Ollama's would leave it out."""
+MESSAGES = [{"role": "system", "content": SYSTEM_PROMPT}, {"role": "user", "content": PROMPT}]
 Timings = dict[tuple[str, str], list[float]]
 """The seconds of each round, by side and by "cold" or "warm"."""
 
@@ -52,6 +56,14 @@ class Installation:
         answer = self.run("chat", "-m", model, "--seed", 1, "--max-tokens", n_tokens, PROMPT)
         seconds = time.perf_counter() - start
         assert answer.strip(), "the answer is empty"
+        return seconds
+
+    def time_load(self, gguf: Path, n_tokens: int = TOKENS) -> float:
+        """Time an answer from a node that has just started. The next node must not find the model still placed."""
+        with self.stopping_node():
+            self.run("node", "start", "--detach")
+            seconds = self.time_answer(gguf, n_tokens)
+            self.run("delete", "--all", "--yes")
         return seconds
 
     def clear_cache(self) -> None:
@@ -141,10 +153,7 @@ class Ollama:
                 process.terminate()
 
     def time_answer(self) -> float:
-        # Ollama's template would leave out the system prompt that the file's own template adds.
-        system = "You are a helpful AI assistant named SmolLM, trained by Hugging Face"
-        messages = [{"role": "system", "content": system}, {"role": "user", "content": PROMPT}]
-        body = {"model": "small", "messages": messages, "stream": False, "options": {"seed": 1, "num_predict": TOKENS}}
+        body = {"model": "small", "messages": MESSAGES, "stream": False, "options": {"seed": 1, "num_predict": TOKENS}}
         start = time.perf_counter()
         answer = json.loads(self._fetch("/api/chat", json.dumps(body).encode()))
         seconds = time.perf_counter() - start
@@ -167,9 +176,7 @@ def compare_with_ollama(gguf: Path, rounds: int) -> Iterator[Measurement]:
                 exo.clear_cache()
             evict_from_page_cache(gguf, *ollama.files)
             for state in ("cold", "warm"):
-                with exo.stopping_node():
-                    exo.run("node", "start", "--detach")
-                    timings["exo", state].append(exo.time_answer(gguf))
+                timings["exo", state].append(exo.time_load(gguf))
                 with ollama.serve():
                     timings["Ollama", state].append(ollama.time_answer())
     yield from summarize(timings, "GGUF load", "Ollama")
@@ -186,12 +193,11 @@ def compare_with_llama_server(gguf: Path, rounds: int) -> Iterator[Measurement]:
             with suppress(FileNotFoundError):
                 exo.clear_cache()
             for state in ("cold", "warm"):
-                with exo.stopping_node():
-                    exo.run("node", "start", "--detach")
-                    timings["exo", state].append(exo.time_answer(gguf, n_tokens=1))
+                timings["exo", state].append(exo.time_load(gguf, n_tokens=1))
                 start = time.perf_counter()
                 with llama_server(program, gguf) as server:
-                    timings["llama-server", state].append(server.complete(PROMPT, 1).end - start)
+                    post(f"{server.url}/v1/chat/completions", {"messages": MESSAGES, "max_tokens": 1}).close()
+                    timings["llama-server", state].append(time.perf_counter() - start)
     yield from summarize(timings, "GGUF load", "llama-server", cold_limit=2)
 
 
