@@ -36,6 +36,13 @@ _CACHE_LINE_FLOATS = 16
 _FLOAT_TYPES = {"F32": mx.float32, "F16": mx.float16, "BF16": mx.bfloat16}
 
 
+def precompile_in_background(headers: Mapping[Path, Header]) -> None:
+    """Start to compile the kernels for a file's block formats, while the caller converts and reads the model."""
+    names = (tensor.type.name for header in headers.values() for tensor in header.tensors)
+    formats = dict.fromkeys(name for name in names if name in BLOCK_FORMATS)
+    Thread(target=precompile_formats, args=[formats], daemon=True).start()
+
+
 class NativeWeights:
     """Reads a stage's native weights: those that the CPU kernels use straight from a GGUF file, without conversion.
 
@@ -57,10 +64,6 @@ class NativeWeights:
                 padding_bytes = PANEL_ROWS * _count_row_bytes(weight)  # Rows are padded to a multiple of `PANEL_ROWS`.
                 arena_floats += (weight.size_bytes + padding_bytes) // 4 + _CACHE_LINE_FLOATS  # With room to align.
         self._arena = aligned_zeros(arena_floats)
-        formats = dict.fromkeys(
-            weight.tensor.type.name for weight in weights if weight.tensor.type.name in BLOCK_FORMATS
-        )
-        Thread(target=precompile_formats, args=[formats], daemon=True).start()  # LLVM runs while the weights are read.
 
     def check_unchanged(self, sanitized: Mapping[str, mx.array]) -> None:
         """Raise ValueError if the model's `sanitize` has computed something from a placeholder."""

@@ -239,12 +239,14 @@ def open_model_directory(
 
     gguf_headers = model_files.read_gguf_headers(path)
     gguf_sampling = parse_gguf_sampling(gguf_headers[path].metadata)
+    if native_gguf:
+        from exo_cli.engine.inference.mlx.gguf_import.native import NativeWeights, precompile_in_background
+
+        precompile_in_background(gguf_headers)
     directory = convert_gguf_cached(cache_folder, path, on_conversion, layers, native=native_gguf)
     config = load_model_config(directory)
     gguf_weights = None
     if native_gguf:
-        from exo_cli.engine.inference.mlx.gguf_import.native import NativeWeights
-
         native_layers = range(config["num_hidden_layers"]) if layers is None else layers
         gguf_weights = NativeWeights(gguf_headers, native_layers)
     folder = _read_directory(directory, config, trusts_code=trusts_code, sampling=gguf_sampling)
