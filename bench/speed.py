@@ -1,7 +1,7 @@
-"""Predicted against measured decode rates, and `--strategy auto` against the best plan, on five two-node set-ups.
+"""Predicted against measured decode rates, and the default plan against the best one, on six two-node set-ups.
 
 The nodes run in network namespaces with one core each, so this needs Linux and root. The model is SmolLM2-1.7B at
-4 bits, kept in MODEL_CACHE.
+4 bits, kept in MODEL_CACHE. BENCH_CASES selects set-ups by a pattern.
 """
 
 import os
@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from fnmatch import fnmatch
 from pathlib import Path
 
 from bench.measure import Measurement, pin_to_core
@@ -26,7 +27,8 @@ from tests.models.model_cache import ModelCache
 MAX_ERROR_PERCENT, MIN_SHARE_OF_BEST = 30.0, 0.9
 ROUNDS, DECODE_SECONDS = 3, 1.2
 QUOTA_PERIOD_MICROSECONDS = 10_000
-OPTIONS = {"context_tokens": 512, "draft": "none", "engine": "mlx", "new": True}
+OPTIONS = {"context_tokens": 512, "draft": "none", "engine": "mlx", "new": True, "reschedule": False}
+"""Each plan is a temporary replica. Declared ones would inherit options, and be moved apart."""
 
 
 @dataclass(frozen=True)
@@ -43,6 +45,7 @@ class Setup:
 GIGABIT = Setup("1 Gbit/s", megabits=1000)
 SETUPS = (
     Setup("equal nodes"),
+    GIGABIT,
     Setup("slow link", megabits=10),
     Setup("high latency", one_way_seconds=0.01),
     Setup("slow node", first_node_cpu_share=0.4),
@@ -122,7 +125,7 @@ def place(machine: Machine, model: Path, **params: object) -> JsonObject:
 def place_option(machine: Machine, model: Path, plan: JsonObject) -> str:
     """Place one row of `--dry-run --all` and return its instance ID."""
     if plan["is_auto"]:
-        item = place(machine, model, strategy="auto")["item"]
+        item = place(machine, model)["item"]
     else:
         layers = plan["shares"] or [end - start for start, end in plan["layers"]]
         item = place(machine, model, strategy=plan["strategy"], nodes=plan["nodes"], layers=layers)["item"]
@@ -157,6 +160,8 @@ def compare_plans(machine: Machine, model: Path, label: str) -> Iterator[Measure
         name = f"{label}, {plan['strategy']} {plan['n_nodes']}: {predicted:.3g} for {rate:.3g} tok/s"
         yield Measurement(name, 100 * abs(predicted / rate - 1), MAX_ERROR_PERCENT, at_least=False, unit="% off")
     yield Measurement(f"{label}, auto / best plan", rates[0] / max(rates), MIN_SHARE_OF_BEST)
+    one_node_rate = max(rate for plan, rate in zip(plans, rates, strict=True) if plan["n_nodes"] == 1)
+    yield Measurement(f"{label}, auto / one node", rates[0] / one_node_rate)
 
 
 def prepare_model() -> Path:
@@ -173,6 +178,8 @@ def run(setups: tuple[Setup, ...] = SETUPS) -> list[Measurement]:
     model = prepare_model()
     rows: list[Measurement] = []
     for setup in setups:
+        if not fnmatch(setup.name, os.environ.get("BENCH_CASES", "*")):
+            continue
         if setup.first_node_cpu_share and not supports_cpu_quota():
             print(f"speed: {setup.name} not run, because this process cannot create a cgroup with a CPU quota")
             continue

@@ -3,6 +3,7 @@
 import pytest
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
+from exo_cli.engine.core.declaration import Source
 from exo_cli.engine.core.instance import TunableOptions, Tuning
 from exo_cli.engine.core.models.tensor_split import TensorUnits
 from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, ReconfigureInstance, SaveTuning
@@ -19,7 +20,8 @@ def start(*speeds):
     cluster = Cluster(len(speeds))
     Links(cluster.world)
     for node, speed in zip(cluster.nodes, speeds, strict=True):
-        node.facts = node.facts.model_copy(update={"speed": NodeSpeed(float16=speed * 10**8, int8=1, int4=1)})
+        measured = NodeSpeed(float16=speed * 10**8, int8=1, int4=1)
+        node.facts = node.facts.model_copy(update={"speed": measured, "fast_kernels": True})
         node.deliver(FactsChanged(node.facts))
     cluster.run(15)
     return cluster
@@ -79,6 +81,15 @@ def test_auto_placement_stays_automatic_after_a_drain():
     cluster.nodes[1].kill()
     cluster.run(25)
     assert layouts(cluster.nodes[0]) == [("pipeline", {"n0"})]
+
+
+def test_rollout_keeps_a_split_that_won_on_speed():
+    cluster = start(1, 1)
+    for context_tokens in (256, 512):
+        cluster.place(strategy="auto", source=Source.OWNER, context_tokens=context_tokens)
+        cluster.run(30)
+        [instance] = cluster.settle()
+        assert (instance.strategy, instance.context_tokens) == ("tensor", context_tokens)
 
 
 def test_observed_speeds_decide_a_placement_after_the_master_restarts():

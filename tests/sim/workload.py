@@ -94,6 +94,7 @@ class Clients:
             find_card(self.world, name),
             engine="llamacpp" if name in GGUF_MODELS else AUTO,  # Only llama.cpp can size a card without headers.
             min_nodes=self.world.rng.randint(1, min(3, len(self.world.nodes))),
+            strategy="auto" if len(self.commands) % 2 else None,  # The default, and what older declarations have.
             new=self.world.chance(0.3),
             reschedule=self.world.chance(0.9),
             context_tokens=self.world.rng.choice([None, 4096, 32_768]) if self.world.has_hardware else None,

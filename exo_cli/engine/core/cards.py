@@ -103,6 +103,8 @@ class ModelCard(FrozenModel):
     """The same for the llamacpp engine. Only a card that is placed on that engine has it."""
     native_bytes: tuple[Annotated[int, Field(ge=0, lt=1 << 60)], ...] | None = None
     """The size of a GGUF model's weights on a node with `gguf_kernels`: each layer's, and then all others'."""
+    has_lossy_conversion: bool | None = None
+    """Whether converting a GGUF file requantizes much of it to under eight bits. Absent if not."""
     capabilities: tuple[Capability, ...] | None = Field(default=None, max_length=16)
     """The kinds of request that the model serves. Absent for a plain language model."""
     loaded_bytes: int | None = Field(default=None, ge=0, lt=1 << 62)

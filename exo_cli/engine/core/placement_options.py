@@ -193,9 +193,9 @@ class PlacementOptions(InstanceOptions, PresetOptions):
         str | None,
         Option(
             "--strategy",
-            "Sharding strategy; auto picks the fastest plan.",
+            "Sharding strategy; auto also splits a model that fits one node, if that is faster.",
             "Sharding",
-            default_help="pipeline",
+            default=AUTO_STRATEGY,
             choices=(*STRATEGIES, AUTO_STRATEGY),
             always_stored=True,
         ),

@@ -29,6 +29,7 @@ from exo_cli.engine.core.scheduler.placement_request import (
     plan_variants,
 )
 from exo_cli.engine.core.state import State
+from exo_cli.engine.core.strategies import AUTO_STRATEGY
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.store.catalogue import CatalogEntry, load_catalog
 from exo_cli.engine.store.locations import find_gguf_file
@@ -72,6 +73,11 @@ def list_entry_formats(entry: CatalogEntry, stored_ids: Collection[str] = ()) ->
     return [ModelFormat(card, is_stored=card.model_id in stored_ids) for card in cards]
 
 
+def build_default_command(entry: CatalogEntry, engine: str) -> PlaceInstance:
+    """Return the command that `exo place` would plan for a catalog model, given no other option."""
+    return PlaceInstance(model_card=entry.card, engine=engine, strategy=AUTO_STRATEGY)
+
+
 def build_entry_request(entry: CatalogEntry, command: PlaceInstance, stored_ids: Collection[str]) -> PlacementRequest:
     """Return the request for an entry in any of its formats, with the options of a command."""
     return PlacementRequest(command, list_entry_formats(entry, stored_ids))
@@ -106,7 +112,7 @@ def choose_entry_format(
 
 def _choose_default_format(state: State, entry: CatalogEntry, engine: str, stored_ids: Collection[str]) -> FormatChoice:
     """Choose a format outside of a placement, e.g. to download it. Other models' instances must not sway the choice."""
-    command = PlaceInstance(model_card=entry.card, engine=engine)
+    command = build_default_command(entry, engine)
     return choose_entry_format(without_other_models(state, entry.model_ids), entry, command, stored_ids)
 
 

@@ -17,12 +17,11 @@ from exo_cli.engine.core.placement.other_programs import can_overcommit, describ
 from exo_cli.engine.core.placement.plan import compare_plans
 from exo_cli.engine.core.placement.second_machine import compare_second_machine
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.placement_advice import assume_gpu_builds
 from exo_cli.engine.core.scheduler.placement_request import plan_request
 from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.core.topology import Edge, edge_key
-from exo_cli.engine.rpc.catalog_names import build_entry_request
+from exo_cli.engine.rpc.catalog_names import build_default_command, build_entry_request
 from exo_cli.engine.store.catalogue import CatalogEntry, load_catalog, needs_newer_llamacpp
 from exo_cli.engine.system.gpu.idle_gpus import advise, may_be_slow
 
@@ -321,7 +320,7 @@ class Recommender:
 
     def _plan(self, entry: CatalogEntry, purpose: _Purpose, options: _Options) -> Plan | None:
         """Plan a catalog model. Return None if it exceeds memory or disk, or lacks the needed capability or context."""
-        command = copy_with(PlaceInstance(model_card=entry.card, engine=self.engine), options._asdict())
+        command = copy_with(build_default_command(entry, self.engine), options._asdict())
         request = build_entry_request(entry, command, self.stored_ids)
         plan = plan_request(self.state, request)
         if plan is None and self.may_overcommit and purpose.capability != "embedding":  # `exo embed` does not ask.

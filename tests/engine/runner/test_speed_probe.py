@@ -166,7 +166,7 @@ def test_first_menu_uses_the_measurements_and_names_a_failure(jobs, monkeypatch)
 def test_only_placements_that_depend_on_speed_measure_it(layer_mib, options, expected):
     state = make_state(nodes={name: make_node_facts(name) for name in "abc"})
     command = make_place_command(make_card(layer_bytes=layer_mib * MIB), **options)
-    assert list_unmeasured_nodes(state, command, lists_all=False) == expected
+    assert list_unmeasured_nodes(state, command, lists_all=False, states_auto="strategy" in options) == expected
 
 
 @pytest.mark.parametrize(

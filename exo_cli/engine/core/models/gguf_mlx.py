@@ -431,16 +431,24 @@ def list_requantized_types(headers: Sequence[Header], *, native: bool = False) -
 def describe_conversion_loss(name: str, headers: Sequence[Header], *, native: bool = False) -> str | None:
     """Return a warning if much of a model is requantized to under eight bits. Raises UnsupportedGgufError."""
     weights = plan_conversion(headers, native=native).weights
-    lossy = [weight for weight in weights if weight.format and weight.is_requantized and weight.format.bits < 8]
-    n_lossy = sum(math.prod(weight.shape) for weight in lossy)
-    n_total = sum(math.prod(weight.shape) for weight in weights)
-    if n_lossy <= _NOTICEABLE_SHARE * n_total:
+    if not (lossy := _list_noticeable_losses(weights)):
         return None
+    share = _count_values(lossy) / _count_values(weights)
     types = ", ".join(_list_types(lossy))
     return (
-        f"the mlx engine requantizes {n_lossy / n_total:.0%} of the weights of {name} ({types}), "
+        f"the mlx engine requantizes {share:.0%} of the weights of {name} ({types}), "
         "which lowers its quality; to avoid this, use a Q4_K_M or Q8_0 file, or --engine llamacpp"
     )
+
+
+def _list_noticeable_losses(weights: Sequence[Weight]) -> list[Weight]:
+    """Return the weights that are requantized to under eight bits, unless they are too few to matter."""
+    lossy = [weight for weight in weights if weight.format and weight.is_requantized and weight.format.bits < 8]
+    return lossy if _count_values(lossy) > _NOTICEABLE_SHARE * _count_values(weights) else []
+
+
+def _count_values(weights: Iterable[Weight]) -> int:
+    return sum(math.prod(weight.shape) for weight in weights)
 
 
 def _list_types(weights: Iterable[Weight]) -> list[str]:
@@ -466,6 +474,7 @@ def converted_card(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
         "embedding_bytes": embedding_bytes,
         "layout": ModelLayout.from_layers(layers),
         "native_bytes": _list_weight_bytes(native_plan, n_layers=len(layers)),
+        "has_lossy_conversion": bool(_list_noticeable_losses(plan.weights)) or None,
     }
     return unscaled_card.model_copy(update=update)
 

@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 from functools import cache
 
 from exo_cli.engine.core.placement.pipeline import choose_plan
-from exo_cli.engine.core.placement.plan import Plan, compare_plans
+from exo_cli.engine.core.placement.plan import Plan
 from exo_cli.engine.core.placement.proposers import create_proposer
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_DEFAULT, CONTEXT_STEP, Layout
-from exo_cli.engine.core.placement.score import TIME_TOLERANCE, keeps_safeguards
+from exo_cli.engine.core.placement.score import keeps_safeguards
 from exo_cli.engine.core.placement.workloads import AGENT_CONTEXT_TOKENS
 
 _STEP_TOKENS = 4096
@@ -131,21 +131,23 @@ def _find_longest(plan: Plan, max_tokens: int, accepts: Callable[[Plan], bool]) 
 
 
 def _is_as_good(longer: Plan, plan: Plan) -> bool:
-    """Return whether the plan with a `longer` context has the same kind of layout as `plan`, and no new drawback.
-
-    If `--strategy auto` has moved it to other nodes, it must also be about as fast.
-    """
+    """Return whether the plan with a `longer` context has the same kind of layout as `plan`, and no new drawback."""
+    if len(longer.shards) > len(plan.shards) and longer.may_win_on_speed:
+        longer = _replan_as_pipeline(longer)  # The context may fit as few nodes as before, but other ones.
     if len(longer.shards) > len(plan.shards):
         # A split may have won on time. What counts is that the context does not need it.
         longer = _rebuild(plan, longer.context_tokens)
     elif len(longer.shards) < len(plan.shards) and not any(shard.has_cpu_layers for shard in longer.shards):
         return not longer.mapped_bytes and keeps_safeguards(longer, plan)  # Fewer nodes have won on time.
-    if _summarize_layout(longer) != _summarize_layout(plan) or not keeps_safeguards(longer, plan):
-        return False
-    if plan.problem.is_auto and {*longer.node_ids} != {*plan.node_ids}:
-        longer_seconds, seconds = compare_plans([longer, plan])
-        return longer_seconds <= TIME_TOLERANCE * seconds
-    return True
+    return _summarize_layout(longer) == _summarize_layout(plan) and keeps_safeguards(longer, plan)
+
+
+def _replan_as_pipeline(plan: Plan) -> Plan:
+    """Return the plan that the same command gets if speed cannot justify a split, or `plan` if that does not fit."""
+    problem = plan.problem
+    command = problem.command.model_copy(update={"strategy": "pipeline"})
+    pipeline = choose_plan(problem.state, command, problem.scope._replace(memo=None))
+    return pipeline if isinstance(pipeline, Plan) and not pipeline.missing_bytes else plan
 
 
 def _summarize_layout(plan: Plan) -> tuple[bool, bool, Sequence[tuple[bool, str]]]:

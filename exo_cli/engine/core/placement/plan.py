@@ -182,9 +182,27 @@ class Plan:
         return problem.speed.predict(self.shards, problem.workload, with_drafts=True)
 
     @cached_property
+    def plain_prediction(self) -> RequestPrediction:
+        """The prediction for text that no draft speeds up."""
+        return self.problem.speed.predict(self.shards, self.problem.workload)
+
+    @cached_property
     def speed_source(self) -> SpeedSource:
         """What the predicted times rest on."""
         return self.problem.speed.find_source(self.shards)
+
+    @cached_property
+    def may_win_on_speed(self) -> bool:
+        """Whether its predicted speed alone can justify this split of a model that fits fewer nodes."""
+        problem = self.problem
+        if not problem.is_auto or problem.is_offloaded:  # llama.cpp's splits lose features, such as default drafts.
+            return False
+        declaration = problem.state.declarations.get(problem.command.served_card.model_id)
+        if declaration and declaration.n_replicas > 1:  # Replicas are meant to fail independently.
+            return False
+        if self.uses_gpu and not self.shares:  # No prediction for a pipeline of GPUs has been checked.
+            return False
+        return self.speed_source != "estimated"
 
     @property
     def tokens_per_second(self) -> float | None:

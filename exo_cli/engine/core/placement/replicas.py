@@ -77,6 +77,8 @@ class ReplicaCounter:
                 continue
             if is_draining(state, instance) or has_failed_permanently(state, instance):
                 continue
+            if command.strategy == AUTO_STRATEGY and len(instance.shards) > 1 and instance.placement_id in obsolete_ids:
+                continue  # Counting it would favor fewer nodes, so any rollout would undo a split that won on speed.
             host_ids = {ledger.host_id(node_id) for node_id in instance.node_ids if node_id in state.nodes}
             has_same_context = command.is_default_context or command.context_tokens in (None, instance.context_tokens)
             if has_same_context and satisfies_command(instance, command) and instance.placement_id not in obsolete_ids:

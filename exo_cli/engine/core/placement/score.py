@@ -4,7 +4,7 @@ Each criterion keeps the best of the candidates that the earlier ones kept. User
 docs/concepts/placement.md.
 
 A format is one published version of a model's weights, such as a GGUF file. A stored format is already downloaded.
-A split is a plan on several nodes. `is_auto` means `--strategy auto`, with which the user asks for the fastest plan.
+A split is a plan on several nodes. `is_auto` means `--strategy auto`, which lets speed choose the strategy.
 """
 
 from collections.abc import Callable, Sequence
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from exo_cli.engine.core.engines import MLX, engine_profile
 from exo_cli.engine.core.placement.capability_match import has_multimodal
-from exo_cli.engine.core.placement.common_scale import MIN_SPEED_RATIO
+from exo_cli.engine.core.placement.common_scale import MIN_SPEED_RATIO, compare_times
 from exo_cli.engine.core.placement.disk import downloaded_fraction
 from exo_cli.engine.core.placement.engines import runs_on_cpu
 from exo_cli.engine.core.placement.impairments import list_impairments
@@ -25,7 +25,7 @@ LARGE_DOWNLOAD_BYTES = 1 << 30
 TIME_TOLERANCE = 1.05
 """Plans this close to the fastest are as good, so a machine that joins slows a request by at most this factor."""
 MIN_SPLIT_GAIN = 1.1
-"""A split that puts more on GPUs must shorten a request by this factor, after paying for its slower prefill."""
+"""What a split must gain over fewer nodes, and a tensor split over a pipeline."""
 _MAX_GPU_SLOWDOWN, _MIN_GPU_RATIO = 2, 0.9
 _MIN_USEFUL_TOKENS = 2048
 
@@ -191,16 +191,11 @@ def _select_fast(candidates: Sequence[Candidate]) -> list[Candidate]:
     """Keep the candidates that are not clearly slower than the fastest.
 
     A slower plan is also kept if it uses the same hardware as a fast plan. Such plans differ mostly in the size of
-    their weights, and those sizes are only estimates. This exception does not apply with `--strategy auto`, where a
-    pipeline and a tensor-parallel plan on the same hardware have to compete on speed.
+    their weights, and those sizes are only estimates.
     """
-    is_auto = candidates[0].plan.problem.is_auto
     estimate_seconds = _create_time_key(candidates)
-    max_slowdown = TIME_TOLERANCE if is_auto else MIN_SPEED_RATIO  # Both are factors slightly above 1.
-    max_seconds = max_slowdown * min(map(estimate_seconds, candidates))
+    max_seconds = MIN_SPEED_RATIO * min(map(estimate_seconds, candidates))
     fast = [candidate for candidate in candidates if estimate_seconds(candidate) <= max_seconds]
-    if is_auto:
-        return fast
     fast_hardware = {_identify_hardware(candidate.plan) for candidate in fast}
     return [candidate for candidate in candidates if _identify_hardware(candidate.plan) in fast_hardware]
 
@@ -214,16 +209,44 @@ def _is_subset(candidate: Candidate, other: Candidate) -> bool:
     return {*candidate.plan.node_ids} < {*other.plan.node_ids}
 
 
-def _drop_needless_splits(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Keep a split only if it is faster, and has more on GPUs, than each plan on some of its nodes.
+def _create_speed_test(candidates: Sequence[Candidate]) -> Callable[[Candidate, Candidate], bool]:
+    """Return a test of whether one of the candidates is enough faster than a simpler one to be preferred.
 
-    With `--strategy auto`, speed alone justifies more nodes.
+    A whole request or the decoding of new text must gain `MIN_SPLIT_GAIN`, or `MIN_SPEED_RATIO` if there is more to
+    download. Neither may lose more than `MIN_SPLIT_GAIN`.
     """
     estimate_seconds = _create_time_key(candidates)
 
+    def is_faster(candidate: Candidate, simpler: Candidate) -> bool:
+        request_gain = estimate_seconds(simpler) / estimate_seconds(candidate)
+        if MIN_SPLIT_GAIN * request_gain < 1:
+            return False
+        plain_time, simpler_time = compare_times([candidate.plan.plain_prediction, simpler.plan.plain_prediction])
+        decode_gain = simpler_time.decode_seconds / plain_time.decode_seconds
+        if MIN_SPLIT_GAIN * decode_gain < 1:
+            return False
+        min_gain = MIN_SPEED_RATIO if _downloads_more(candidate, simpler) else MIN_SPLIT_GAIN
+        return max(request_gain, decode_gain) >= min_gain
+
+    return is_faster
+
+
+def _downloads_more(candidate: Candidate, other: Candidate) -> bool:
+    needs_other_format = other.is_stored and not candidate.is_stored
+    return needs_other_format or candidate.plan.download_fraction > other.plan.download_fraction
+
+
+def _drop_needless_splits(candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Keep a split only if it is faster, and has more on GPUs, than each plan on some of its nodes.
+
+    With `--strategy auto`, speed alone can justify more nodes.
+    """
+    estimate_seconds = _create_time_key(candidates)
+    is_faster = _create_speed_test(candidates)
+
     def beats(split: Candidate, smaller: Candidate) -> bool:
-        if split.plan.problem.is_auto:
-            return TIME_TOLERANCE * estimate_seconds(split) < estimate_seconds(smaller)
+        if split.plan.may_win_on_speed and is_faster(split, smaller):
+            return True
         has_more_on_gpus = split.plan.gpu_fraction > smaller.plan.gpu_fraction
         return has_more_on_gpus and MIN_SPLIT_GAIN * estimate_seconds(split) < estimate_seconds(smaller)
 
@@ -234,10 +257,17 @@ def _drop_subsets(candidates: Sequence[Candidate]) -> list[Candidate]:
     return [each for each in candidates if not any(_is_subset(each, other) for other in candidates)]
 
 
+def _drop_needless_tensor_splits(candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Keep a tensor split only if it is faster than each plan of another strategy."""
+    others = [candidate for candidate in candidates if not candidate.plan.shares]
+    is_faster = _create_speed_test(candidates)
+    return [each for each in candidates if not each.plan.shares or all(is_faster(each, other) for other in others)]
+
+
 def _list_requested_positions(candidate: Candidate) -> list[int]:
     """Return a sort key that favors the fewest of the requested nodes, and then the first."""
     problem = candidate.plan.problem
-    if problem.is_auto or not problem.command.nodes:
+    if not problem.command.nodes:
         return []
     return [len(candidate.plan.shards), *sorted(map(problem.command.nodes.index, candidate.plan.node_ids))]
 
@@ -286,8 +316,6 @@ def _select_fastest_layouts(candidates: Sequence[Candidate]) -> list[Candidate]:
     """Choose among the ways to use the same nodes. If the user has listed those, their order decides."""
     problem = candidates[0].plan.problem
     estimate_seconds = _create_time_key(candidates)
-    if problem.is_auto:
-        return _least(lambda each: round(estimate_seconds(each), 2))(candidates)
     max_seconds = TIME_TOLERANCE * min(map(estimate_seconds, candidates))
     return [each for each in candidates if problem.command.nodes or estimate_seconds(each) <= max_seconds]
 
@@ -317,6 +345,8 @@ CRITERIA = (
     Criterion("uses more nodes for little gain", _drop_needless_splits),
     Criterion("is slower than a split", _drop_subsets),
     Criterion("comes later in --nodes", _least(_list_requested_positions)),
+    Criterion("gains too little over a pipeline", _drop_needless_tensor_splits),
+    Criterion("is slower than a tensor split", _least(lambda each: not each.plan.shares)),
     Criterion("is slower", _select_fast),
     Criterion("uses no GPU", _on_same_nodes(_least(lambda each: not each.plan.uses_gpu))),
     Criterion("has more to download", _least(_download_sort_key)),

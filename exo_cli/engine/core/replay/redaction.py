@@ -21,7 +21,7 @@ from exo_cli.engine.core.placement.engines import LLAMACPP_CPU, LLAMACPP_GPU
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.scrubbing import Span, extract_error_phrases, keep_known_words, mask_error
 from exo_cli.engine.core.state import State, load
-from exo_cli.engine.core.strategies import STRATEGIES
+from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
 
 # The alias prefix for each field that holds an ID or a name.
 _ALIAS_PREFIXES: Final = {
@@ -90,6 +90,7 @@ def allowed_strings() -> frozenset[str]:
         *get_args(FinishReason),
         *ENGINES,
         *STRATEGIES,
+        AUTO_STRATEGY,
         *backends,
     )
     return frozenset({*constants, *_KNOWN_LITERALS, LLAMACPP_CPU, LLAMACPP_GPU})

@@ -21,6 +21,7 @@ from exo_cli.engine.core.scheduler.instances import Decision, deletion_events
 from exo_cli.engine.core.scheduler.marks import Mark, Need, Replacement, Step
 from exo_cli.engine.core.scheduler.model_specs import replacement_command
 from exo_cli.engine.core.state import State, is_serving
+from exo_cli.engine.core.strategies import AUTO_STRATEGY
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 
 # Command handlers
@@ -93,7 +94,8 @@ def plan_replacement(state: State, instance: Instance) -> Plan | Rejection:
     command = copy_with(replacement_command(state, instance), {"is_default_context": instance.has_default_context})
     plan = choose_plan(state, command)
     if not _is_feasible(plan) and command.min_nodes > 1:  # Retry with any number of nodes and any strategy.
-        strategy = "tensor" if command.transport == "rdma" else None  # RDMA requires tensor parallelism.
+        keeps_strategy = command.strategy == AUTO_STRATEGY or command.transport == "rdma"  # RDMA needs a tensor split.
+        strategy = command.strategy if keeps_strategy else None
         fallback = choose_plan(state, copy_with(command, {"strategy": strategy, "min_nodes": 1}))
         if _is_feasible(fallback):
             return fallback

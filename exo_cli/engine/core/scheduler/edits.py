@@ -16,6 +16,7 @@ from exo_cli.engine.core.scheduler.declarations import Change, redeclare
 from exo_cli.engine.core.scheduler.model_specs import build_spec, describe_command
 from exo_cli.engine.core.scheduler.server_choice import NATIVE_ONLY_KEYS
 from exo_cli.engine.core.state import State
+from exo_cli.engine.core.strategies import AUTO_STRATEGY
 
 
 class Edit(NamedTuple):
@@ -145,10 +146,11 @@ def list_replaced(state: State, edit: Edit) -> list[Instance]:
 def list_reset_flags(state: State, command: PlaceInstance) -> list[str]:
     """Return the flags with which a suggested command drops the declared constraints that it does not have."""
     specs = get_declaration(state, command.served_card.model_id).revision.specs
+    leaves_strategy_open = command.strategy in {None, AUTO_STRATEGY}
     is_needed = {
         "--nodes ''": not command.nodes and any(spec.nodes for spec in specs),
         "--min-nodes 1": command.min_nodes == 1 and not command.layers and any(spec.min_nodes > 1 for spec in specs),
-        "--strategy pipeline": not command.strategy and any(spec.strategy == "tensor" for spec in specs),
+        "--strategy auto": leaves_strategy_open and any(spec.strategy == "tensor" for spec in specs),
         "--transport tls": not command.transport and any(spec.transport in {"tcp", "rdma"} for spec in specs),
         "--reschedule": command.reschedule and not all(spec.reschedule for spec in specs),
     }

@@ -12,6 +12,7 @@ from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.placement import Plan, Scope, choose_plan, without_instances
+from exo_cli.engine.core.placement.auto_tensor import suits_auto_tensor
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes
 from exo_cli.engine.core.placement.node_filter import filter_nodes
@@ -112,7 +113,8 @@ def _list_rows(state: State, outcome: Outcome, auto_plan: Plan | None) -> list[_
     max_nodes = len(node_ids) + len(cordoned_nodes(state, command.nodes))
     rows = list[_Row]()
     for strategy in STRATEGIES:
-        strategy_rows = list(_plan_strategy(state, command, strategy, node_ids, max_nodes))
+        requested = _request_strategy(command, strategy)
+        strategy_rows = list(_plan_strategy(state, requested, strategy, node_ids, max_nodes))
         rows += _merge_equal_reasons(strategy_rows)
     if outcome.candidate:
         rows = _insert_best_plan(rows, best_plan=outcome.candidate.plan)
@@ -121,6 +123,11 @@ def _list_rows(state: State, outcome: Outcome, auto_plan: Plan | None) -> list[_
         if not is_listed:
             rows.append(_to_row(auto_plan))
     return rows
+
+
+def _request_strategy(command: PlaceInstance, strategy: str) -> PlaceInstance:
+    """Return the command for a strategy's rows, which include the tensor splits that `auto` would not propose."""
+    return command if strategy == "pipeline" else copy_with(command, {"strategy": strategy})
 
 
 def _is_plan_of(plan: Plan, variant: Variant) -> bool:
@@ -256,6 +263,9 @@ def _explain_not_chosen(state: State, plan: Plan, variant: Variant, winner: Outc
         return f"needs --strategy {plan.problem.strategy}"
     if plan.problem.is_auto and user_strategy != AUTO_STRATEGY:  # The plan was found with `--strategy auto`.
         return f"needs --strategy {AUTO_STRATEGY}"
+    is_suited = all(suits_auto_tensor(state, variant.command, node_id) for node_id in plan.node_ids)
+    if user_strategy == AUTO_STRATEGY and plan.shares and not is_suited:
+        return f"needs --strategy {plan.problem.strategy}"
     return _compare_with_winner(variant.to_candidate(state, plan), winner.candidate)
 
 

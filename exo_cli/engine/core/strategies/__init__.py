@@ -44,7 +44,10 @@ STRATEGIES: dict[str, StrategyModules] = {
     "tensor": StrategyModules("exo_cli.engine.core.strategies.tensor", "exo_cli.engine.inference.mlx.parallel.tensor"),
 }
 AUTO_STRATEGY: Final = "auto"
-"""Requests the fastest plan of any strategy. An instance stores the strategy that was chosen."""
+"""The default, which lets placement choose by speed. An instance stores the strategy that was chosen.
+
+A spec or command without any strategy gets a pipeline. Declarations from before this default have none.
+"""
 
 
 @cache

@@ -12,10 +12,9 @@ from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.other_programs import describe_other_programs, without_other_programs
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.placement_request import Outcome, plan_request, plan_variants
 from exo_cli.engine.core.state import State
-from exo_cli.engine.rpc.catalog_names import build_entry_request, list_placed_ids
+from exo_cli.engine.rpc.catalog_names import build_default_command, build_entry_request, list_placed_ids
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.recommendations import PURPOSES, Recommender
 from exo_cli.engine.store.catalogue import CatalogEntry, list_model_ids, load_catalog, shorten_model_name
@@ -138,7 +137,7 @@ def _fit_items(state: State, entries: Sequence[CatalogEntry], engine: str, store
     """Describe each entry's best plan, listing those that fit first. If none can be planned, raise the first error."""
     best_outcomes = list[Outcome]()
     for entry in entries:
-        request = build_entry_request(entry, PlaceInstance(model_card=entry.card, engine=engine), stored_ids)
+        request = build_entry_request(entry, build_default_command(entry, engine), stored_ids)
         best_outcomes.append(plan_variants(state, request)[0])
     errors = [outcome.error for outcome in best_outcomes if outcome.error]
     if errors and len(errors) == len(best_outcomes):
@@ -151,9 +150,7 @@ def _blame_other_programs(state: State, refused: Sequence[CatalogEntry], engine:
     if usage := describe_other_programs(state):
         emptied = without_other_programs(state)
         for entry in refused:
-            if plan_request(
-                emptied, build_entry_request(entry, PlaceInstance(model_card=entry.card, engine=engine), ())
-            ):
+            if plan_request(emptied, build_entry_request(entry, build_default_command(entry, engine), ())):
                 return f"{usage}; without them, models up to {entry.name} would fit"
     return None
 

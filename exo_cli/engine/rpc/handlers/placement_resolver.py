@@ -53,6 +53,7 @@ from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, Variant, choose_variant, plan_request
 from exo_cli.engine.core.scheduler.tuning import apply_race, apply_tuning
 from exo_cli.engine.core.state import State
+from exo_cli.engine.core.strategies import AUTO_STRATEGY
 from exo_cli.engine.rpc.catalog_names import (
     ResolvedName,
     add_related_formats,
@@ -95,16 +96,18 @@ def build_place_command(
     engine: str,
     nodes: list[rpc.Node],
     keep_alive_seconds: int | None = None,
+    strategy: str | None = AUTO_STRATEGY,
 ) -> PlaceInstance:
     """Build a placement command from RPC params, resolving node names to IDs.
 
-    `keep_alive_seconds` is the default for params that omit it. The caller resolves the draft and adapter.
+    `keep_alive_seconds` and `strategy` apply if params omit them. The caller resolves the draft and adapter.
 
     Raises:
         UsageError: an option is invalid; the message names its flag.
         ConflictError: a node in a saved plan no longer exists.
     """
-    defaults = {key: option.default for key, option in _OPTIONS.items()} | {"keep_alive_seconds": keep_alive_seconds}
+    defaults = {key: option.default for key, option in _OPTIONS.items()}
+    defaults |= {"keep_alive_seconds": keep_alive_seconds, "strategy": strategy}
     given = {key: params[key] for key in _PARAM_FLAGS if params.get(key) is not None}
     fields = defaults | given
     fields["keep_alive_seconds"] = fields["keep_alive_seconds"] or None  # 0 means no idle timeout.
@@ -277,6 +280,8 @@ class PlacementResolver:
         """The replica whose options a request uses."""
         self._remote_cards = {format_model_argument(card): card for card in remote_cards}
         """Its models whose files are on another node, by name."""
+        self._default_strategy: str | None = AUTO_STRATEGY
+        """A replica or declaration keeps its own, even if it has none."""
 
     async def resolve(self, params: rpc.PlaceParams) -> ResolvedPlacement:
         """Turn `params` into a command that declares nothing. Raises ExoError if a model cannot be loaded."""
@@ -291,6 +296,7 @@ class PlacementResolver:
             replica_command = _recall_command(self._node.state, self.view)
             remembered |= {key: getattr(replica_command, key) for key in ("dropped_drafts", "has_float32_cache")}
             remembered["replica_id"] = None if params.get("new") else self.view.placement_id
+            self._default_strategy = replica_command.strategy
             name, params = await self._restore(self.view, replica_command, params)
         resolved = await self._resolve_with_notes(name, params)
         command = resolved.command.model_copy(update=remembered)
@@ -303,6 +309,8 @@ class PlacementResolver:
             return await self.resolve(params)
         name, preset, params = await self._expand_preset(params)
         declared = await self._find_declared(name, params)
+        if declared:
+            self._default_strategy = declared.strategy
         name, params, stated = self._keep_declared_options(declared, name, params)
         resolved = await self._resolve_with_notes(name, params)
         served_card = resolved.command.served_card
@@ -465,8 +473,9 @@ class PlacementResolver:
         """Resolve a model, and measure the nodes whose unknown speed matters to its plan."""
         resolved = await self._resolve_model(name, params)
         lists_all_plans = bool(params.get("all"))  # A dry run can ask for every alternative plan.
+        states_auto = params.get("strategy") == AUTO_STRATEGY
         ids_to_measure = await plan_in_thread(
-            self._node, list_unmeasured_nodes, resolved.command, lists_all=lists_all_plans
+            self._node, list_unmeasured_nodes, resolved.command, lists_all=lists_all_plans, states_auto=states_auto
         )
         if not ids_to_measure:
             return resolved
@@ -548,7 +557,7 @@ class PlacementResolver:
         card = model_format.card
         keep_alive_seconds = None if params.get("pin") else self._node.options.keep_alive_seconds
         nodes = await self._list_members_and_lost_nodes(params)
-        command = build_place_command(params, card, engine, nodes, keep_alive_seconds)
+        command = build_place_command(params, card, engine, nodes, keep_alive_seconds, self._default_strategy)
         draft = await self._resolve_draft(params.get("draft"), engine, target=card)
         draft_format = await self._read_format(draft, engine) if isinstance(draft, ModelCard) else None
         return PlacementRequest(
@@ -600,7 +609,9 @@ class PlacementResolver:
             nodes = await self._list_members_and_lost_nodes(params)
             # Hide the context length from `build_place_command`, which would check it against the catalog's `card`.
             # The length is checked later, against the model's real files.
-            command = build_place_command({**params, "context_tokens": None}, card, engine, nodes)
+            command = build_place_command(
+                {**params, "context_tokens": None}, card, engine, nodes, strategy=self._default_strategy
+            )
             draft = await self._resolve_draft(params.get("draft"), engine, target=None)  # No main model is chosen yet.
             n_tokens = params.get("context_tokens")
             valid_context_tokens = n_tokens if n_tokens and n_tokens > 0 else None

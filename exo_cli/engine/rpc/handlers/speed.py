@@ -11,25 +11,27 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.strategies import AUTO_STRATEGY
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.peers import call_peer, peer_address
 
 _POLL_SECONDS = 0.25
-MIN_MODEL_BYTES = 1 << 30
+MIN_MODEL_BYTES = 1 << 29
 """Measuring would take longer than loading a smaller model."""
 WAIT_SECONDS = 30.0
 _STILL_RUNNING = "the measurement is still running"
 
 
-def list_unmeasured_nodes(state: State, command: PlaceInstance, *, lists_all: bool) -> list[str]:
+def list_unmeasured_nodes(
+    state: State, command: PlaceInstance, *, lists_all: bool, states_auto: bool = False
+) -> list[str]:
     """Return the IDs of the nodes whose speed should be measured before `command` is planned.
 
-    Set `lists_all` if the user asked to see all alternative plans, rather than only the best one.
+    Set `lists_all` if the user asked to see all alternative plans, rather than only the best one. Set `states_auto` if
+    the user gave `--strategy auto`, and so wants speeds even for a small model.
     """
     node_ids = command.nodes or list(state.nodes)
     is_decided = command.layers or find_existing_instance(state, command) or not _has_choice(state, node_ids)
-    is_worthwhile = command.strategy == AUTO_STRATEGY or command.model_card.storage_bytes >= MIN_MODEL_BYTES
+    is_worthwhile = states_auto or command.model_card.storage_bytes >= MIN_MODEL_BYTES
     needs_speeds = lists_all or (is_worthwhile and not is_decided)
     if not engine_profile(command.engine).has_speed_model or not needs_speeds:
         return []

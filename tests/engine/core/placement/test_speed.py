@@ -8,7 +8,7 @@ import pytest
 from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.placement import Plan, choose_plan, plan_placement
 from exo_cli.engine.core.placement.context_length import extend_context
-from exo_cli.engine.core.placement.score import TIME_TOLERANCE
+from exo_cli.engine.core.placement.score import MIN_SPLIT_GAIN
 from exo_cli.engine.core.placement.speed import weights_per_second
 from exo_cli.engine.core.placement.workloads import CHAT, RequestSize
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
@@ -36,7 +36,7 @@ def make_cluster(*rates, memory_mib=(), prefill_rate=None, **link):
         speed = rate and NodeSpeed(
             float16=rate * WEIGHTS, int8=rate * WEIGHTS, int4=3 * rate * WEIGHTS, prefill=prefill
         )
-        nodes[name] = make_node_facts(name, memory_bytes=size * MIB, speed=speed)
+        nodes[name] = make_node_facts(name, memory_bytes=size * MIB, speed=speed, fast_kernels=True)
     state = make_state(nodes=nodes)
     for pair in permutations(nodes, 2):
         connect(state, *pair, **link)
@@ -128,8 +128,8 @@ def test_speed_does_not_inflate_a_shortfall():
         (make_cluster(5, 5, bytes_per_second=1_250_000), ("pipeline", {"a": 12})),
         (make_cluster(50, 51, rtt_seconds=0.02), ("pipeline", {"a": 12})),
         (make_cluster(1, 3, memory_mib=(LARGE, 12_000)), ("pipeline", {"a": 1, "b": 11})),
-        (make_cluster(None, 9), ("tensor", {"a": 12, "b": 12})),
-        (make_cluster(None, None, rtt_seconds=0.1), ("pipeline", {"a": 6, "b": 6})),
+        (make_cluster(None, 9), ("pipeline", {"a": 12})),
+        (make_cluster(None, None), ("pipeline", {"a": 12})),
         (make_cluster(None, None, rtt_seconds=0.3), ("pipeline", {"a": 12})),
         (make_cluster(1, 1, 1, 1, 9, 1, 1, 9), ("tensor", {"e": 12, "h": 12})),
         (make_cluster(*[1] * 6, 8, 9, memory_mib=[6900] * 8, rtt_seconds=0.02), ("pipeline", {"g": 6, "h": 6})),
@@ -154,11 +154,19 @@ def test_auto_reuses_an_instance_and_spreads_replicas():
     assert plan(state, strategy="auto", new=True).node_ids == ("b",)
 
 
-def test_default_context_does_not_move_auto_to_a_slower_node():
+def test_split_that_wins_on_speed_does_not_shorten_the_default_context():
     card = CARD.model_copy(update={"context_length": 131_072, "head_dim": 256})
-    extended = extend_context(plan(make_cluster(1, 9, memory_mib=(99_000, 14_500)), card, strategy="auto"))
-    assert extended.node_ids == ("b",)
-    assert 8192 < extended.context_tokens < 32_768
+    state = make_cluster(1, 9, memory_mib=(99_000, 14_500))
+    auto, pipeline = (extend_context(plan(state, card, strategy=strategy)) for strategy in ("auto", "pipeline"))
+    assert (len(auto.shards), pipeline.node_ids) == (2, ("a",))
+    assert min(auto.context_tokens, pipeline.context_tokens) >= 32_768
+    assert request_seconds(auto) < request_seconds(pipeline)
+
+
+def test_auto_does_not_requantize_a_file_for_a_tensor_split():
+    lossy = CARD.model_copy(update={"has_lossy_conversion": True})
+    strategies = [layout(plan(make_cluster(5, 5), card, strategy="auto"))[0] for card in (CARD, lossy)]
+    assert strategies == ["tensor", "pipeline"]
 
 
 @pytest.mark.long
@@ -174,7 +182,7 @@ def test_no_explicit_plan_beats_auto(seed):
             layers = [end - start for start, end in pairwise((0, *cuts, 12))]
             plans.append(choose_plan(state, make_place_command(CARD, nodes=order, layers=layers)))
     best = min(request_seconds(each) for each in plans if isinstance(each, Plan) and not each.missing_bytes)
-    assert best <= request_seconds(plan(state, strategy="auto")) <= TIME_TOLERANCE * best
+    assert best <= request_seconds(plan(state, strategy="auto")) <= MIN_SPLIT_GAIN * best
 
 
 @pytest.mark.parametrize("seed", sample_first(range(12)))
@@ -202,7 +210,7 @@ def test_link_is_broken_only_if_every_address_is():
 
 
 @pytest.mark.parametrize(
-    ("prefill_rate", "draft", "is_split"), [(1000, "none", False), (1000, "lookup", True), (10, "none", True)]
+    ("prefill_rate", "draft", "is_split"), [(50, "none", False), (50, "lookup", True), (10, "none", True)]
 )
 def test_auto_counts_speculation_and_prefill(prefill_rate, draft, is_split):
     """A pipeline's stages overlap only on drafts and prompts, so only they pay for a node without a tensor split."""

@@ -96,7 +96,8 @@ def test_unequal_machines_pool_their_memory():
 def test_prediction_and_auto_use_the_shares(monkeypatch):
     monkeypatch.setattr("exo_cli.engine.core.placement.speed._UNMEASURED_LINK", _SAME_HOST_LINK)
     state = make_cluster(make_node(speed=3, **MAC), make_node(speed=1, **MAC))
-    auto, even = plan(state, strategy="auto"), plan(state, nodes=("a", "b"), layers=(1, 1))
+    auto = plan(state, strategy="auto", transport="tcp")
+    even = plan(state, nodes=("a", "b"), layers=(1, 1), transport="tcp")
     assert (auto.node_ids, auto.shares) == (("a", "b"), (3, 1))
     fixed_seconds, billions = 0.525 / 3 + 0.045, 6.98  # The LM head and the messages; the weights of the layers.
     for result, seconds in ((auto, billions / 4), (even, billions / 2)):

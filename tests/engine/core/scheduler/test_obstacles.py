@@ -90,4 +90,4 @@ def test_former_node_that_became_a_client_is_named():
 
 def test_remedy_keeps_the_other_options():
     command = diagnose({"a": {}}, allowed=("z",), pin=True, strategy="auto").command
-    assert command == "exo place wanted --strategy auto --context 512 --pin --nodes ''"
+    assert command == "exo place wanted --context 512 --pin --nodes ''"

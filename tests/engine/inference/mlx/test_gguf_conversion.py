@@ -16,6 +16,7 @@ from tokenizers import Tokenizer
 
 from exo_cli.engine.core.errors import BadDataError, InfeasibleError
 from exo_cli.engine.core.models.gguf_header import TENSOR_TYPES, card_from_headers
+from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.core.models.gguf_projector import add_projector
 from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.inference import EngineError
@@ -273,6 +274,8 @@ async def test_placement_warns_of_a_noticeably_lossy_conversion(tmp_path, monkey
     )
     item = await plan_placement(monkeypatch, card, headers, engine)
     assert (item.get("conversion_warning", "").partition(";")[0] or None) == expected
+    if engine == "mlx":
+        assert bool(converted_card(card, headers).has_lossy_conversion) == bool(expected)
 
 
 @pytest.mark.parametrize(

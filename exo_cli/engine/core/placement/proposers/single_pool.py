@@ -24,6 +24,7 @@ from exo_cli.engine.core.lib.apportionment import to_ranges
 from exo_cli.engine.core.models.architectures import BASELINE_ARCHITECTURES
 from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice
 from exo_cli.engine.core.placement.adapter import estimate_adapter_bytes
+from exo_cli.engine.core.placement.auto_tensor import suits_auto_tensor
 from exo_cli.engine.core.placement.capability_match import has_multimodal
 from exo_cli.engine.core.placement.connectivity import NodeSet, find_meshes
 from exo_cli.engine.core.placement.cpu_kernels import have_fast_kernels
@@ -43,7 +44,7 @@ from exo_cli.engine.core.rdma import MAX_RDMA_RANKS, explain_incomplete_mesh, rd
 from exo_cli.engine.core.strategies import load_strategy
 
 _MAX_PERMUTED_NODES = 3
-"""`--strategy auto` tries every rank order of a split that has at most this many nodes."""
+"""`--strategy auto` tries every rank order of a split over at most this many nodes of unequal speed."""
 _MAX_PERMUTATIONS = 120
 _SMALLEST_SHARE = 1
 
@@ -156,8 +157,19 @@ class SinglePoolProposer:
         is_tensor_parallel = self._problem.is_sliced(n_nodes=2)  # Any count above one gives the same answer.
         return self._profile.architectures == "decoder" and is_tensor_parallel
 
+    @property
+    def _is_optional_tensor_split(self) -> bool:
+        """Whether `--strategy auto` is considering a tensor split of a model that a pipeline can split too."""
+        problem = self._problem
+        if not problem.is_auto or not problem.is_sliced(n_nodes=2):
+            return False
+        return validate_sharding(problem.command, "pipeline", n_nodes=2) is None
+
     def divide_group(self, group: NodeSet) -> Iterator[NodeSet]:
         """Yield the subsets of a group of connected nodes from which the ranks of a split can be drawn."""
+        if self._is_optional_tensor_split:
+            state, command = self._problem.state, self._problem.command
+            group = tuple(node_id for node_id in group if suits_auto_tensor(state, command, node_id))
         subsets = [group]
         if self._forbids_gpu_cpu_mix:
             gpu_node_ids = tuple(node_id for node_id in group if node_id not in self._cpu_ids)
@@ -201,11 +213,12 @@ class SinglePoolProposer:
 
     def _propose_splits(self, members: Sequence[_Member]) -> list[Plan]:
         """Return the plans that split the model over `members`, or an empty list if no rank order can hold it."""
-        if self._problem.is_auto:  # `--strategy auto` looks for the fastest plan.
+        node_ids = [member.node_id for member in members]
+        speed = self._problem.speed
+        if self._problem.is_auto and not self._problem.command.nodes and speed.list_distinct_speeds(node_ids):
             if len(members) <= _MAX_PERMUTED_NODES:
                 return [plan for order in permutations(members) for plan in self._divide(order)]
             # There are too many orders to try them all, so prefer the fastest nodes for the first ranks.
-            speed = self._problem.speed
             members = sorted(members, key=lambda member: -speed.best_rate(member.node_id).bytes_per_second)
         # Try variations of the members' order, such as another node as rank 0, until one can hold the model.
         for order in self._list_rank_orders(members):
@@ -230,8 +243,8 @@ class SinglePoolProposer:
     def _divide(self, order: Sequence[_Member]) -> Iterator[Plan]:
         """Yield the plans for one rank order, if it can hold the model.
 
-        The first plan balances the ranks' times, which is best for prefill. For a pipeline with `--strategy auto`, a
-        second plan fills the fastest ranks first.
+        The first plan balances the ranks' times, which is best for prefill. For a pipeline with `--strategy auto` on
+        nodes of unequal speed, a second plan fills the fastest ranks first.
         """
         problem = self._problem
         n_layers = self._card.n_layers
@@ -244,7 +257,7 @@ class SinglePoolProposer:
         tensor_shares = split_shares(problem, capacities)
         is_pipeline = not problem.is_sliced(len(order))
         candidate_ranges = [split_layers(capacities, speeds, n_layers, problem.rules)]
-        if problem.is_auto and is_pipeline:
+        if problem.is_auto and is_pipeline and speeds:
             candidate_ranges.append(self._fill_fastest_first(node_ids, max_layers))
         for ranges in candidate_ranges:
             if not ranges:  # `split_layers` found none.
