@@ -38,11 +38,13 @@ class Endpoint(NamedTuple):
     url: str
     model: str
 
-    def complete(self, text: str) -> None:
+    def complete(self, text: str, history: str = "") -> None:
         """Stream an answer that keeps counting, and so always reaches its token limit."""
         counting = ", ".join(map(str, range(1, 41)))
         example = [{"role": "user", "content": "Count to 40."}, {"role": "assistant", "content": counting}]
         messages = [*example, {"role": "user", "content": f"{text}\nCount to 40."}]
+        if history:  # As with an agent, the cached part ends with a message, which is what the router tracks.
+            messages.insert(0, {"role": "system", "content": history})
         body = {"model": self.model, "messages": messages, "temperature": 0, "max_tokens": OUTPUT_TOKENS}
         headers = {"Authorization": f"Bearer {KEY}", "Content-Type": "application/json"}
         data = json.dumps(body | {"stream": True}).encode()
@@ -53,7 +55,7 @@ class Endpoint(NamedTuple):
     def step(self, agent: int = 0) -> None:
         """Send a history that the server has cached, and a new tool result."""
         history = "".join(f"Agent {agent} read line {line} of the file.\n" for line in range(N_HISTORY_LINES))
-        self.complete(history + f"Result {next(_REQUEST_NUMBERS)} is in.\n" * N_RESULT_LINES)
+        self.complete(f"Result {next(_REQUEST_NUMBERS)} is in.\n" * N_RESULT_LINES, history)
 
     def run_streams(self) -> None:
         with ThreadPoolExecutor(N_STREAMS) as pool:

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from exo_cli.engine.core.fair_share import MAX_WAITING_TASKS
 from exo_cli.engine.core.lib.units import format_bytes, format_count, format_latency
 from exo_cli.engine.core.replay.reports import ReplicaReport, RoutingReport
 from exo_cli.engine.core.tasks import PrefixTransfer, ReplicaPrediction, Routing, TransferResult
@@ -39,7 +40,9 @@ def _explain_choice(chosen: ReplicaPrediction, next_best: ReplicaPrediction) -> 
     """Explain a choice between two replicas by the phase in which the chosen one was predicted to gain the most."""
     if chosen.seconds == next_best.seconds:
         return f"it was predicted to be as quick as {next_best.instance_id}"
-    if chosen.seconds > next_best.seconds:  # The router passes over a quicker replica only if its queue is full.
+    if chosen.seconds > next_best.seconds:  # The router passes over a quicker replica only if that is busy.
+        if next_best.n_requests < MAX_WAITING_TASKS:
+            return f"it would have slowed the other requests on {next_best.instance_id}"
         return f"the queue of {next_best.instance_id} was full"
     is_only_chosen_untimed = next_best.is_observed and not chosen.is_observed
     speed_reason = "it had not been timed yet" if is_only_chosen_untimed else "it is faster"

@@ -1,4 +1,4 @@
-"""Choose the replica on which a request is predicted to finish first.
+"""Choose the replica on which a request costs the least time: its own, and the delay of the requests beside it.
 
 The prediction adds the wait behind other requests, the prefill of what the replica has not cached, and the decode in
 its batch. Times come from the speed model. Every node learns from the log which replica holds which prefix.
@@ -222,7 +222,7 @@ class RoutingTable:
         key: bytes = b"",
         holders: Sequence[Instance] = (),
     ) -> tuple[Instance, Routing]:
-        """Return the replica predicted to finish first, and the routing record to log.
+        """Return the replica on which a request costs the least time, and the routing record to log.
 
         Replicas with nearly full queues rank last. `key` is an HMAC key that keeps prefix digests from being guessed.
         `holders` are the instances from which a prefix may be copied, even if they take no more requests.
@@ -257,7 +257,9 @@ class RoutingTable:
             if follows_throughput:
                 n_finished = self._recent_row_replicas.count(prediction.instance_id)
                 return is_nearly_full, prediction.n_requests / (1 + n_finished), prediction.n_requests
-            return is_nearly_full, prediction.seconds, prediction.n_requests
+            n_interactive = load[_LoadKey(prediction.instance_id, is_background=False)]
+            delay_seconds = _estimate_delay_to_others(by_id[prediction.instance_id], prediction, n_interactive)
+            return is_nearly_full, prediction.seconds + delay_seconds, prediction.n_requests
 
         predictions.sort(key=rank)
         best = predictions[0]
@@ -363,10 +365,7 @@ class RoutingTable:
         request = RequestSize(demand.prompt_tokens - cached_tokens, demand.output_tokens, cached_tokens)
         prefill_seconds, lone_decode_seconds = speeds.estimate(instance_id, request)
 
-        n_others_in_batch = min(n_ahead, n_slots - 1)
-        position_cost = 1.0 if replica.is_foreign else DENSE_POSITION_COST  # Its slots may only take turns.
-        batch_slowdown = 1 + position_cost * n_others_in_batch
-        decode_seconds = lone_decode_seconds * batch_slowdown
+        decode_seconds = lone_decode_seconds * _estimate_batch_slowdown(replica, n_ahead)
 
         # Wait for a slot. The requests ahead end `n_slots` at a time, and are like this one but for its token limit.
         n_rounds = max(0, n_ahead + 1 - n_slots) / n_slots
@@ -386,6 +385,21 @@ class RoutingTable:
             decode_seconds=_round_seconds(decode_seconds),
             is_observed=instance_id in speeds.observed_ids,
         )
+
+
+def _estimate_batch_slowdown(replica: Instance, n_ahead: int) -> float:
+    """Return the factor by which `n_ahead` other requests lengthen a decode step."""
+    n_others_in_batch = min(n_ahead, _count_slots(replica) - 1)
+    position_cost = 1.0 if replica.is_foreign else DENSE_POSITION_COST  # Its slots may only take turns.
+    return 1 + position_cost * n_others_in_batch
+
+
+def _estimate_delay_to_others(replica: Instance, prediction: ReplicaPrediction, n_others: int) -> float:
+    """Return the total time that a request adds to `n_others` on a replica, by its prefill and its row in the batch."""
+    n_delayed = min(n_others, _count_slots(replica) - 1)
+    lone_decode_seconds = prediction.decode_seconds / _estimate_batch_slowdown(replica, prediction.n_requests)
+    decode_delay_seconds = lone_decode_seconds * (_estimate_batch_slowdown(replica, n_delayed) - 1)
+    return n_delayed * prediction.prefill_seconds + decode_delay_seconds
 
 
 def _list_prefixes(conversation: Conversation, tool_chars: int, hmac_key: bytes) -> list[_Prefix]:

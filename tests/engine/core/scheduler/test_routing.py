@@ -65,6 +65,15 @@ def test_faster_replica_wins_until_it_is_busy_enough():
     assert cluster.choose(make_chat("hi")) == "i"
 
 
+@pytest.mark.parametrize(
+    ("slowdown", "choice"), [(1.6, ("i", "it would have slowed the other requests on j")), (3, ("j", "it is faster"))]
+)
+def test_second_agent_takes_the_idle_replica_unless_that_is_much_slower(slowdown, choice):
+    cluster = Cluster(i=slowdown, j=1)
+    start_tasks(cluster.state, "j", 1)
+    assert (cluster.choose(make_chat(LONG_TEXT)), cluster.reason) == choice
+
+
 def test_slot_on_a_full_untimed_replica_is_a_whole_request_away():
     cluster = Cluster()
     start_tasks(cluster.state, "i", MLX_SLOTS)
