@@ -411,8 +411,15 @@ class Home:
 
     def find_files_containing(self, needle: bytes) -> list[Path]:
         """Return the files in this home that contain `needle`."""
-        files = [file for file in self.path.rglob("*") if file.is_file() and not file.is_symlink()]
-        return [file for file in files if needle in file.read_bytes()]
+        return [file for file, content in read_files(self.path) if needle in content]
+
+
+def read_files(folder: Path) -> Iterator[tuple[Path, bytes]]:
+    """Yield each regular file under `folder` with its content, although a running node replaces files meanwhile."""
+    for file in folder.rglob("*"):
+        if file.is_file() and not file.is_symlink():
+            with suppress(FileNotFoundError):
+                yield file, file.read_bytes()
 
 
 def is_alive(process: psutil.Process) -> bool:

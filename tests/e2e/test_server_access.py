@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from exo_serve.routes import GUEST_ROUTES, ROUTES
-from tests.e2e.cluster import wait_until
+from tests.e2e.cluster import read_files, wait_until
 from tests.e2e.http_server import wait_for_server
 from tests.support.fake_hub import FakeHub, serve_hub, write_stub_model
 
@@ -40,10 +40,6 @@ def try_routes(url, model, routes=ROUTES, **caller):
     return responses
 
 
-def read_files(folder):
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
-
-
 @pytest.mark.parametrize("guest", [{"user": NOBODY}, {"key": "visitor"}], ids=["user", "key"])
 def test_guest_only_runs_models(new_home, script, tmp_path, guest):
     home, keys, private = new_home(), tmp_path / "keys", write_stub_model(tmp_path / "present")
@@ -56,7 +52,7 @@ def test_guest_only_runs_models(new_home, script, tmp_path, guest):
         url = wait_for_server(home)["url"]
         stored = json.loads(curl(f"{url}/v1/responses", "POST", {"model": "m", "input": "a walrus"}, key="full")[1])
         assert curl(f"{url}/api/copy", "POST", {"source": str(private), "destination": "x"}, key="full")[0] == 400
-        before = read_files(home.paths.models), home.call("instances")["items"][0]["instance_id"]
+        before = dict(read_files(home.paths.models)), home.call("instances")["items"][0]["instance_id"]
 
         responses = try_routes(url, "m", **guest)
         assert {route for route, (status, _) in responses.items() if status != 403} == set(GUEST_ROUTES)
@@ -77,7 +73,7 @@ def test_guest_only_runs_models(new_home, script, tmp_path, guest):
 
         assert hub.requests == []
         [instance] = home.call("instances")["items"]
-        assert (read_files(home.paths.models), instance["instance_id"]) == before
+        assert (dict(read_files(home.paths.models)), instance["instance_id"]) == before
     home.stop()
 
 
