@@ -119,7 +119,7 @@ def restore_command(state: State, instance: Instance) -> PlaceInstance:
     fields = {key: getattr(spec, key) for key in ("min_nodes", "nodes", "layers", "reschedule", "keep_alive_seconds")}
     if instance.has_default_context and not instance.placement.min_context_tokens:
         fields["context_tokens"] = None
-    if instance.strategy == "pipeline" and spec.strategy != AUTO_STRATEGY:  # The default, which needs no flag.
+    if instance.strategy == "pipeline" and spec.strategy != AUTO_STRATEGY:  # A pipeline needs no flag.
         fields["strategy"] = None
     fields |= {"new": False, "force": instance.placement.force, "pin": instance.is_pinned or None}
     return copy_with(replacement_command(state, instance), fields)

@@ -9,7 +9,7 @@ import trio
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.declaration import Declaration
-from exo_cli.engine.core.declaration_reducer import get_declaration, wake_parked_replicas
+from exo_cli.engine.core.declaration_reducer import wake_parked_replicas
 from exo_cli.engine.core.desired_state import desired_instances, iter_replicas, model_placements
 from exo_cli.engine.core.errors import BadDataError, InfeasibleError, NotFoundError, UsageError
 from exo_cli.engine.core.hints import Hint
@@ -29,7 +29,6 @@ from exo_cli.engine.core.scheduler.revision_json import list_last_changed, revis
 from exo_cli.engine.core.scheduler.rollout import RolloutStep
 from exo_cli.engine.core.scheduler.rollout_status import rollout_item
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.strategies import AUTO_STRATEGY
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.adopted_models import compare_adopted
 from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
@@ -203,10 +202,9 @@ class ApplyHandlers:
         if model.get("unloaded") not in {None, *range(n_replicas + 1)}:
             raise UsageError("unloaded must be between 0 and replicas", _HELP_HINT)
         resolver = PlacementResolver(node, remote_cards)
-        resolved = await resolver.resolve(cast("rpc.PlaceParams", {**options, "force": True}))  # Deletions may follow.
+        params = cast("rpc.PlaceParams", {**options, "force": True})  # Deletions may follow.
+        resolved = await resolver.resolve_table(params)
         command = await plan_in_thread(node, _choose_command, resolved)
-        if "strategy" not in options:
-            command = _keep_default_strategy(node.state, command)
         placements = model_placements(node.state, command.served_card.model_id).values()
         for key, card in cards_without_digest(command).items():
             if any(_needs_digest(getattr(instance, key), card) for instance in placements):
@@ -256,14 +254,6 @@ class ApplyHandlers:
                     f"but has {format_bytes(facts.free_disk_bytes)} of free disk space",
                     "exo models list --cluster",
                 )
-
-
-def _keep_default_strategy(state: State, command: PlaceInstance) -> PlaceInstance:
-    """Return a command without `auto` if its model was declared before that was the default."""
-    specs = get_declaration(state, command.served_card.model_id).revision.specs
-    if command.strategy == AUTO_STRATEGY and any(spec.strategy is None for spec in specs):
-        return copy_with(command, {"strategy": None})
-    return command
 
 
 def _needs_digest(placed: object, card: ModelCard) -> bool:

@@ -693,7 +693,7 @@ def _overflow_hint(state: State, instance: Instance) -> str:
     target_tokens = min(card.context_length, max(AGENT_CONTEXT_TOKENS, 2 * instance.context_tokens))
     # Keep the instance's options, except for those that would force a second replica, a node count or a keep-alive.
     changes = {"context_tokens": target_tokens, "new": False, "min_nodes": 1, "keep_alive_seconds": None}
-    if instance.strategy == "pipeline":  # The default, which needs no flag.
+    if instance.strategy == "pipeline":  # A pipeline needs no flag.
         changes["strategy"] = None
     command = copy_with(replacement_command(state, instance), changes)
     suggestion = suggest_context(state, PlacementRequest.for_command(command))

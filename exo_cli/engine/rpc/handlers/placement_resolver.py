@@ -281,7 +281,6 @@ class PlacementResolver:
         self._remote_cards = {format_model_argument(card): card for card in remote_cards}
         """Its models whose files are on another node, by name."""
         self._default_strategy: str | None = AUTO_STRATEGY
-        """A replica or declaration keeps its own, even if it has none."""
 
     async def resolve(self, params: rpc.PlaceParams) -> ResolvedPlacement:
         """Turn `params` into a command that declares nothing. Raises ExoError if a model cannot be loaded."""
@@ -296,7 +295,7 @@ class PlacementResolver:
             replica_command = _recall_command(self._node.state, self.view)
             remembered |= {key: getattr(replica_command, key) for key in ("dropped_drafts", "has_float32_cache")}
             remembered["replica_id"] = None if params.get("new") else self.view.placement_id
-            self._default_strategy = replica_command.strategy
+            self._inherit_default_strategy(replica_command)
             name, params = await self._restore(self.view, replica_command, params)
         resolved = await self._resolve_with_notes(name, params)
         command = resolved.command.model_copy(update=remembered)
@@ -309,8 +308,7 @@ class PlacementResolver:
             return await self.resolve(params)
         name, preset, params = await self._expand_preset(params)
         declared = await self._find_declared(name, params)
-        if declared:
-            self._default_strategy = declared.strategy
+        self._inherit_default_strategy(declared)
         name, params, stated = self._keep_declared_options(declared, name, params)
         resolved = await self._resolve_with_notes(name, params)
         served_card = resolved.command.served_card
@@ -320,6 +318,17 @@ class PlacementResolver:
         elif declared:
             await trio.to_thread.run_sync(check_same_files, served_card, declared)
         return resolved._replace(command=resolved.command.model_copy(update=edit), preset=preset)
+
+    async def resolve_table(self, params: rpc.PlaceParams) -> ResolvedPlacement:
+        """Like `resolve`, for a table of a placement file, which replaces the model's declaration."""
+        name, _, expanded = await self._expand_preset(params)
+        self._inherit_default_strategy(await self._find_declared(name, expanded))
+        return await self.resolve(params)
+
+    def _inherit_default_strategy(self, previous: ModelSpec | PlaceInstance | None) -> None:
+        """Keep what was declared or placed without a strategy a pipeline, unless the request names one."""
+        if previous and previous.strategy is None:
+            self._default_strategy = None
 
     async def _expand_preset(self, params: rpc.PlaceParams) -> tuple[str, Preset | None, rpc.PlaceParams]:
         """Return the name of the model, any preset that stands for it, and `params` with that preset's options."""
