@@ -126,6 +126,7 @@ class ReplicaPrediction(SparseModel):
     Attributes:
         n_requests: The requests that were running or waiting there.
         cached_tokens: An estimate of the prompt tokens that it held, or would hold after `transfer`.
+        delay_seconds: The time that the request would add to the interactive requests there, in all.
         is_observed: Whether its rates came from recent requests.
     """
 
@@ -135,6 +136,7 @@ class ReplicaPrediction(SparseModel):
     queue_seconds: _PredictedSeconds = 0.0
     prefill_seconds: _PredictedSeconds = 0.0
     decode_seconds: _PredictedSeconds = 0.0
+    delay_seconds: _PredictedSeconds = 0.0
     is_observed: bool = False
     transfer: PrefixTransfer | None = None
 
@@ -146,6 +148,10 @@ class ReplicaPrediction(SparseModel):
     def seconds(self) -> float:
         return self.transfer_seconds + self.queue_seconds + self.prefill_seconds + self.decode_seconds
 
+    @property
+    def cost_seconds(self) -> float:
+        return self.seconds + self.delay_seconds
+
 
 class Routing(SparseModel):
     """Why a task went to its instance, and what that instance has cached since.
@@ -155,6 +161,7 @@ class Routing(SparseModel):
         predictions: One for each candidate if there was a choice, the chosen one first.
         n_excluded: The ready replicas that were no candidates, because of their nodes' health or capabilities.
         is_background: Whether the task gets only the slots that nobody else wants.
+        follows_throughput: Whether the choice followed the rows that each replica had finished, not the predictions.
         transfer: How the transfer in the first prediction went.
     """
 
@@ -162,6 +169,7 @@ class Routing(SparseModel):
     predictions: tuple[ReplicaPrediction, ...] = ()
     n_excluded: int = 0
     is_background: bool = False
+    follows_throughput: bool = False
     transfer: PrefixTransfer | None = None
 
 

@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 
-from exo_cli.engine.core.fair_share import MAX_WAITING_TASKS
 from exo_cli.engine.core.lib.units import format_bytes, format_count, format_latency
 from exo_cli.engine.core.replay.reports import ReplicaReport, RoutingReport
 from exo_cli.engine.core.tasks import PrefixTransfer, ReplicaPrediction, Routing, TransferResult
@@ -13,7 +12,9 @@ def explain_routing(routing: Routing | None, hosts: Mapping[str, list[str]]) -> 
     if routing is None:
         return None
     reasons: list[str] = []
-    if len(routing.predictions) > 1:
+    if len(routing.predictions) > 1 and routing.follows_throughput:
+        reasons.append("it had the fewest rows waiting, for the rate at which it had finished them")
+    elif len(routing.predictions) > 1:
         chosen, next_best = routing.predictions[:2]
         reasons.append(_explain_choice(chosen, next_best))
     if routing.n_excluded:
@@ -38,12 +39,12 @@ def describe_transfer(transfer: PrefixTransfer) -> str:
 
 def _explain_choice(chosen: ReplicaPrediction, next_best: ReplicaPrediction) -> str:
     """Explain a choice between two replicas by the phase in which the chosen one was predicted to gain the most."""
+    if chosen.cost_seconds > next_best.cost_seconds:  # The router passes over the lowest cost only for this reason.
+        return f"the queue of {next_best.instance_id} was full"
     if chosen.seconds == next_best.seconds:
         return f"it was predicted to be as quick as {next_best.instance_id}"
-    if chosen.seconds > next_best.seconds:  # The router passes over a quicker replica only if that is busy.
-        if next_best.n_requests < MAX_WAITING_TASKS:
-            return f"it would have slowed the other requests on {next_best.instance_id}"
-        return f"the queue of {next_best.instance_id} was full"
+    if chosen.seconds > next_best.seconds:
+        return f"it would have slowed the other requests on {next_best.instance_id}"
     is_only_chosen_untimed = next_best.is_observed and not chosen.is_observed
     speed_reason = "it had not been timed yet" if is_only_chosen_untimed else "it is faster"
     prefill_reason = "it held more of the prompt" if chosen.cached_tokens > next_best.cached_tokens else speed_reason

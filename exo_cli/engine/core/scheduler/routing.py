@@ -77,6 +77,10 @@ class _Demand(NamedTuple):
     digests_to_cache: tuple[str, ...] = ()
     is_transferable: bool = False
 
+    def size_with(self, cached_tokens: int) -> RequestSize:
+        """Return the request's size on a replica that holds `cached_tokens` of its prompt."""
+        return RequestSize(self.prompt_tokens - cached_tokens, self.output_tokens, cached_tokens)
+
 
 class _LoadKey(NamedTuple):
     instance_id: str
@@ -246,6 +250,7 @@ class RoutingTable:
             if replica.instance_id in holder_ids and local.prefill_seconds:
                 sources.append(_Source(replica, demand.prompt_tokens, local.queue_seconds + local.prefill_seconds))
         predictions = [self._add_transfer(state, local, sources, speeds, demand, now) for local in predictions]
+        predictions = [_add_delay(by_id[each.instance_id], each, speeds, demand, load) for each in predictions]
 
         # Nothing predicts how well another server batches, so a job's queues follow the rows that each has finished.
         follows_throughput = routing.is_background and any(replica.is_foreign for replica in replicas)
@@ -257,13 +262,11 @@ class RoutingTable:
             if follows_throughput:
                 n_finished = self._recent_row_replicas.count(prediction.instance_id)
                 return is_nearly_full, prediction.n_requests / (1 + n_finished), prediction.n_requests
-            n_interactive = load[_LoadKey(prediction.instance_id, is_background=False)]
-            delay_seconds = _estimate_delay_to_others(by_id[prediction.instance_id], prediction, n_interactive)
-            return is_nearly_full, prediction.seconds + delay_seconds, prediction.n_requests
+            return is_nearly_full, prediction.cost_seconds, prediction.n_requests
 
         predictions.sort(key=rank)
-        best = predictions[0]
-        return by_id[best.instance_id], routing.model_copy(update={"predictions": tuple(predictions)})
+        changes = {"predictions": tuple(predictions), "follows_throughput": follows_throughput}
+        return by_id[predictions[0].instance_id], routing.model_copy(update=changes)
 
     def _count_requests(self, state: State) -> Counter[_LoadKey]:
         """Count the active requests by replica and priority: those in the log, and this node's own."""
@@ -342,7 +345,7 @@ class RoutingTable:
             if not could_win or is_suspended or source.n_tokens <= local.cached_tokens:
                 continue
             seconds = estimate_transfer_seconds(state, source.instance, state.instances[target_id], source.n_tokens)
-            rest = RequestSize(demand.prompt_tokens - source.n_tokens, demand.output_tokens, source.n_tokens)
+            rest = demand.size_with(source.n_tokens)
             rest_seconds = _round_seconds(speeds.estimate(target_id, rest).prefill_seconds)
             if source.prefill_seconds + seconds + rest_seconds < best.transfer_seconds + best.prefill_seconds:
                 transfer = PrefixTransfer(
@@ -362,8 +365,7 @@ class RoutingTable:
         instance_id = replica.instance_id
         n_slots = _count_slots(replica)
         cached_tokens = self._count_cached_tokens(instance_id, demand)
-        request = RequestSize(demand.prompt_tokens - cached_tokens, demand.output_tokens, cached_tokens)
-        prefill_seconds, lone_decode_seconds = speeds.estimate(instance_id, request)
+        prefill_seconds, lone_decode_seconds = speeds.estimate(instance_id, demand.size_with(cached_tokens))
 
         decode_seconds = lone_decode_seconds * _estimate_batch_slowdown(replica, n_ahead)
 
@@ -394,12 +396,15 @@ def _estimate_batch_slowdown(replica: Instance, n_ahead: int) -> float:
     return 1 + position_cost * n_others_in_batch
 
 
-def _estimate_delay_to_others(replica: Instance, prediction: ReplicaPrediction, n_others: int) -> float:
-    """Return the total time that a request adds to `n_others` on a replica, by its prefill and its row in the batch."""
-    n_delayed = min(n_others, _count_slots(replica) - 1)
-    lone_decode_seconds = prediction.decode_seconds / _estimate_batch_slowdown(replica, prediction.n_requests)
-    decode_delay_seconds = lone_decode_seconds * (_estimate_batch_slowdown(replica, n_delayed) - 1)
-    return n_delayed * prediction.prefill_seconds + decode_delay_seconds
+def _add_delay(
+    replica: Instance, prediction: ReplicaPrediction, speeds: _ReplicaSpeeds, demand: _Demand, load: Counter[_LoadKey]
+) -> ReplicaPrediction:
+    """Return a prediction with the time that its prefill and its row in the batch add to interactive requests."""
+    n_delayed = min(load[_LoadKey(replica.instance_id, is_background=False)], _count_slots(replica) - 1)
+    lone = speeds.estimate(replica.instance_id, demand.size_with(prediction.cached_tokens))
+    decode_delay_seconds = lone.decode_seconds * (_estimate_batch_slowdown(replica, n_delayed) - 1)
+    delay_seconds = n_delayed * prediction.prefill_seconds + decode_delay_seconds
+    return prediction.model_copy(update={"delay_seconds": _round_seconds(delay_seconds)})
 
 
 def _list_prefixes(conversation: Conversation, tool_chars: int, hmac_key: bytes) -> list[_Prefix]:

@@ -4,9 +4,11 @@ from collections import Counter
 from contextlib import ExitStack
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from exo_cli.engine.core.events import RunnerStatusUpdated, TaskCreated
-from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT, MLX_SLOTS
+from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT, MAX_WAITING_TASKS, MLX_SLOTS
 from exo_cli.engine.core.health import Condition, ConditionKind
 from exo_cli.engine.core.observed_speeds import SpeedSample, add_sample
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
@@ -41,7 +43,7 @@ class Cluster:
 
     @property
     def reason(self):
-        return explain_routing(self.routing, {"i": [], "j": []})["why"].partition(" (")[0]
+        return explain_routing(self.routing, {name: [] for name in self.state.instances})["why"].partition(" (")[0]
 
     def log_request(self, instance_id, request):
         """Log a request that entered through another node."""
@@ -72,6 +74,29 @@ def test_second_agent_takes_the_idle_replica_unless_that_is_much_slower(slowdown
     cluster = Cluster(i=slowdown, j=1)
     start_tasks(cluster.state, "j", 1)
     assert (cluster.choose(make_chat(LONG_TEXT)), cluster.reason) == choice
+
+
+@pytest.mark.long
+@given(
+    slowdowns=st.tuples(*[st.sampled_from([1, 1.3, 2, 5, 20])] * 2),
+    loads=st.tuples(*[st.integers(0, 80)] * 2),
+    n_added=st.integers(1, 8),
+    n_words=st.sampled_from([1, 300, 20_000]),
+)
+def test_more_load_never_attracts_a_request_and_replay_names_the_cause(slowdowns, loads, n_added, n_words):
+    def choose(load_on_j):
+        cluster = Cluster(i=slowdowns[0], j=slowdowns[1])
+        start_tasks(cluster.state, "i", loads[0])
+        start_tasks(cluster.state, "j", load_on_j)
+        choice = cluster.choose(make_chat("word " * n_words))
+        other = cluster.routing.predictions[1]
+        if "was full" in cluster.reason:
+            assert other.n_requests >= MLX_SLOTS + MAX_WAITING_TASKS - 1
+        if "would have slowed" in cluster.reason:
+            assert other.n_requests
+        return choice
+
+    assert (choose(loads[1]), choose(loads[1] + n_added)) != ("i", "j")
 
 
 def test_slot_on_a_full_untimed_replica_is_a_whole_request_away():
@@ -238,3 +263,4 @@ def test_job_queues_few_rows_on_an_adopted_server_that_finishes_few():
             counts[name := cluster.choose(row)] += 1
             stack.enter_context(cluster.table.track_request(f"t-{index}", name, cluster.routing, NOW))
     assert counts["k"] == 3
+    assert cluster.reason.startswith("it had the fewest rows waiting")
