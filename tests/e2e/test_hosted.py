@@ -1,6 +1,7 @@
 """Hosted servers, with real nodes and a stand-in server."""
 
 import random
+import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -253,6 +254,20 @@ def test_hosted_replica_never_has_the_options_of_a_native_one(home, script):
     exported = home.exo("apply", "--export").ok().out
     assert exported.count("context") == 1, exported
     assert "hosted:one" in list_engines(home)
+
+
+def test_spread_starts_the_server_that_the_other_node_declares(new_home, tmp_path):
+    mac, pc = new_home(), new_home()
+    declare(mac, here={"command": stand_in_command(mac, "pace=0.02"), "as": "one"})
+    declare(pc, there={"command": stand_in_command(pc), "as": "one"})
+    mac.start(name="mac")
+    pc.start(name="pc", peer=mac)
+    mac.exo("place", "one", "--nodes", "mac").ok()
+    rows = "Count to 50\n" * 10_000
+    job = mac.spawn("batch", "-", "--out", tmp_path / "out.jsonl", "-m", "one", "--spread", stdin=rows)
+    wait_until(lambda: list_engines(mac) == ["hosted:here", "hosted:there"], "a replica on each node", 120)
+    job.process.send_signal(signal.SIGINT)
+    job.wait()
 
 
 def test_race_keeps_the_faster_server_for_later_requests(home):

@@ -6,9 +6,11 @@ from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.declaration import Source
 from exo_cli.engine.core.hosting import HostedServer
 from exo_cli.engine.core.placement.ledger import Ledger
+from exo_cli.engine.core.scheduler.cluster_file import format_cluster_file
 from exo_cli.engine.core.scheduler.server_choice import build_server_card
 from exo_cli.engine.core.state import is_serving
 from tests.sim.test_devices import make_cluster, place
+from tests.support.builders import make_card
 
 pytestmark = pytest.mark.long
 SERVER = HostedServer(name="fast", model_ids=("served",), ram_bytes=1 << 30)
@@ -51,6 +53,15 @@ def test_failing_server_moves_only_to_a_node_that_declares_it(cause):
     [instance] = cluster.settle()
     assert instance.node_ids == ("n2",)
     assert not cluster.nodes[0].replica.state.memory_limits
+
+
+def test_export_names_the_default_engine_only_if_a_server_could_take_its_place():
+    cluster = make_cluster(12)
+    cluster.place(make_card("served"), engine="mlx", source=Source.OWNER, stated=())
+    cluster.settle()
+    assert 'engine = "mlx"' not in format_cluster_file(cluster.nodes[0].replica.state, {})
+    declare_on(cluster, 0)
+    assert 'engine = "mlx"' in format_cluster_file(cluster.nodes[0].replica.state, {})
 
 
 def test_server_follows_the_format_of_a_replica_that_joins_it():

@@ -9,12 +9,14 @@ from exo_cli.engine.core.diagnostics import Diagnostic
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.events import DeleteReason, InstanceDeleted
 from exo_cli.engine.core.failure_causes import FailureCause
+from exo_cli.engine.core.hosting import HostedServer
 from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.request_routing import Fail, NodeView, Place, Route, RouteRequest, Wait, decide
+from exo_cli.engine.core.scheduler.server_choice import build_server_card
 from exo_cli.engine.core.state import Failures
 from tests.support.builders import make_card, make_instance, make_record, make_state
-from tests.support.reconciling import lose, make_declaration
+from tests.support.reconciling import declare, lose, make_declaration
 
 REQUEST = RouteRequest("completion", name="m", model="m")
 VIEW = NodeView(
@@ -122,6 +124,17 @@ def summarize(decision):
 def test_decision(state, request_fields, view_fields, expected):
     decision = decide(state, replace(REQUEST, **request_fields), replace(VIEW, **view_fields))
     assert summarize(decision) == expected
+
+
+@pytest.mark.parametrize(("has_own_replica", "expected"), [(True, "place m"), (False, "fail placement_pending")])
+def test_request_loads_the_owners_replica_while_a_servers_host_is_away(has_own_replica, expected):
+    card = build_server_card(HostedServer(name="fast", model_ids=("org/m",)), "org/m")
+    hosted = make_instance("i", card=card).model_copy(update={"engine": "hosted:fast"})
+    state = lose(placed(), hosted, PendingReason.INSUFFICIENT_MEMORY)
+    if has_own_replica:
+        declare(state, make_instance("j", card=make_card("org/m")))
+        apply(state, make_record(InstanceDeleted(instance_id="j", reason=DeleteReason.IDLE), state.index + 1))
+    assert summarize(decide(state, replace(REQUEST, **MAY_PLACE), VIEW)) == expected
 
 
 def test_waiting_request_remembers_its_instance():
