@@ -115,6 +115,15 @@ def test_agents_prefill_only_what_no_earlier_request_shared(runner):
     assert sum(prefilled) <= MAX_PREFILL_RATIO * sum(unshared), (prefilled, unshared)
 
 
+@pytest.mark.parametrize("n_characters", [20, 40, 70])
+def test_step_after_a_short_message_keeps_the_conversation(runner, n_characters):
+    system = invent_text(f"short {n_characters}", 300)
+    first, step = invent_conversation("S", system, (1,), step_characters=n_characters)
+    count_prefilled(runner, first)
+    [n_cached] = count_cached(runner, step)
+    assert n_cached > len(system) + n_characters
+
+
 def test_rewind_keeps_all_before_the_latest_user_message(runner):
     requests = invent_conversation("W", invent_text("rewind", 200), (2, 3), step_characters=100)
     for request in requests:

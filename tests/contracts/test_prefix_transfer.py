@@ -35,10 +35,10 @@ from tests.support.tiny_vlms import write_vlm
 
 __all__ = ["start"]
 HOST, KEY = "127.0.0.1", Secret(bytes(32)).text
-NEW_TOKENS = 150
+MAX_STEP_TOKENS = 300
+"""More than a step adds to a conversation."""
 HEADER_TOKENS = len("[assistant](")
 """The checkpoint that moves lies before this header. The source may also have a state from inside it."""
-"""More than a step adds to a conversation."""
 
 
 @pytest.fixture(scope="module")
@@ -107,7 +107,7 @@ def test_moved_conversation_has_the_logprobs_of_one_that_stayed(pair, is_handoff
     assert result.error_message is None
     assert transfer(source, target, step).tokens == 0, "a prefix moves only once"
     for request in (step, turn):
-        assert count_prefilled(target, request) - HEADER_TOKENS <= count_prefilled(source, request) < 2 * NEW_TOKENS
+        assert count_prefilled(target, request) - HEADER_TOKENS <= count_prefilled(source, request) < MAX_STEP_TOKENS
         assert score(target, request) == pytest.approx(score(source, request), abs=1e-4)
 
 
@@ -197,7 +197,8 @@ def test_handoff_stays_within_the_reservation_and_evicts_nothing(start, pair):
         set_spare_bytes(target, 0)
         count_prefilled(target, first)
         assert "no room" in transfer(source, target, None).error_message
-        assert count_prefilled(target, step) < NEW_TOKENS
+        count_prefilled(source, first)
+        assert count_prefilled(target, step) == count_prefilled(source, step) < MAX_STEP_TOKENS
 
 
 def test_sender_with_another_key_transfers_nothing(pair):

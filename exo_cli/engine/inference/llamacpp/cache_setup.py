@@ -21,6 +21,7 @@ _COPY_SPEEDUP, _SPLIT_COPY_SPEEDUP = 256, 32
 """In a split, most of a state crosses the network."""
 _TOKEN_BYTES, _HEADER_BYTES = 32, 4096
 """What a slot file holds besides keys, values and states."""
+_OLD_BUILD_CHECKPOINT_SPACING = 64
 
 
 def create_slot_pool(backend: Backend, config: EngineConfig, card: ModelCard, files: Sequence[Path]) -> SlotPool:
@@ -83,6 +84,7 @@ def _describe_cache(backend: Backend, memory: GgufMemory) -> CacheShape:
         rewinds_alone=backend.saves_expired_cells and has_sliding_window,
         # With a recurrent state, an older build aborts if a request repeats exactly the prompt that a slot has cached.
         aborts_on_repeat=backend.aborts_on_repeat and has_recurrent_state,
+        checkpoint_spacing=_OLD_BUILD_CHECKPOINT_SPACING if backend.aborts_on_repeat else 0,
     )
 
 

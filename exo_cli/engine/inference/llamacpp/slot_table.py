@@ -120,6 +120,7 @@ class CacheShape(NamedTuple):
         rewinds_alone: Whether the server aborts if it loads its checkpoint while another slot is in use.
         aborts_on_repeat: Whether the server aborts if a slot or its checkpoint holds exactly the prompt.
         drain_tokens: What a stop costs a split, whose pipeline runs empty, in tokens of prefill.
+        checkpoint_spacing: The server takes no checkpoint within this many tokens of its last one.
     """
 
     n_slots: int
@@ -130,6 +131,7 @@ class CacheShape(NamedTuple):
     rewinds_alone: bool = False
     aborts_on_repeat: bool = False
     drain_tokens: int = 0
+    checkpoint_spacing: int = 0
 
 
 class SlotTable:
@@ -432,9 +434,10 @@ class SlotTable:
         states = [state for state in self.saved if len(state.entry.tokens) <= self.free_tokens]
         tokens_without_restore = tokens_from_slot
         if self._needs_rewind(slot, tokens_from_slot):
-            # A rewind is unreliable, because the checkpoint's position differs between llama.cpp builds. So prefer any
-            # state that serves at least as many tokens, and rate those states as if the slot were empty.
-            states = [state for state in states if match_prompt(state.entry, claim.tokens) >= tokens_from_slot]
+            # The server may have skipped the checkpoint, if it was close to that of a stop. So prefer any state that
+            # serves about as many tokens, and rate those states as if the slot were empty.
+            min_tokens = tokens_from_slot - self.shape.checkpoint_spacing
+            states = [state for state in states if match_prompt(state.entry, claim.tokens) >= min_tokens]
             tokens_without_restore = 0
         # A state that does not reach past the slot's prefix usually differs at that token, which is quick to check.
         states = [each for each in states if shares_prefix(each.entry.tokens, claim.tokens, tokens_without_restore + 1)]
