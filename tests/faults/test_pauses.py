@@ -43,8 +43,8 @@ def wait_for_pause(machine: Machine) -> None:
 def test_requests_wait_through_a_dropout_and_nothing_reloads(pair, extra_seconds):
     desk, lap = pair
     runners = lan.list_runners(desk, lap)
-    count = (*lan.CHAT, "--system", "Count the words.", "word " * 200, "--max-tokens", 1, "-o", "json")
-    desk.exo(*count).ok()
+    long_chat = (*lan.CHAT, f"Which is the largest of {[*range(60)]}?", "--max-tokens", 1, "-o", "json")
+    desk.exo(*long_chat).ok()
     stories = [lan.start_story(machine) for machine in pair]
 
     lap.set_connected(False)
@@ -59,7 +59,7 @@ def test_requests_wait_through_a_dropout_and_nothing_reloads(pair, extra_seconds
     lan.assert_undisturbed(desk, new_chat.wait().ok().out.rstrip("\n"))
     lan.wait_until_healthy(desk, lap)
     assert lan.list_runners(desk, lap) == runners
-    assert desk.exo(*count).ok().item["usage"]["cached_tokens"] > 150
+    assert desk.exo(*long_chat).ok().item["usage"]["cached_tokens"] > 150
 
 
 @each_split
