@@ -237,7 +237,7 @@ def test_prune_stops_if_its_successor_cannot_load(home, version):
         apply(home, version("successor", BROKEN), "--prune").failed(7, "tensor 7 is missing")
     assert chat(home, "pruned") == "first"
     assert "pruned" not in export(home)
-    assert "pruned is in progress" not in home.exo("status").ok().out
+    wait_until(lambda: "pruned is in progress" not in home.exo("status").ok().out, "the master's next pass")
     assert [status for _, _, status in list_revisions(home, "pruned")] == ["current", "reverted"]
     home.exo("apply", "--undo").ok()
     assert list(export(home)) == ["pruned"]
