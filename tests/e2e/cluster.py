@@ -411,13 +411,13 @@ class Home:
 
     def find_files_containing(self, needle: bytes) -> list[Path]:
         """Return the files in this home that contain `needle`."""
-        return [file for file, content in read_files(self.path) if needle in content]
+        return [file for file, content in read_files(self.path) if needle in content and not file.is_symlink()]
 
 
 def read_files(folder: Path) -> Iterator[tuple[Path, bytes]]:
-    """Yield each regular file under `folder` with its content, although a running node replaces files meanwhile."""
+    """Yield each file under `folder` with its content, although a running node replaces files meanwhile."""
     for file in folder.rglob("*"):
-        if file.is_file() and not file.is_symlink():
+        if file.is_file():
             with suppress(FileNotFoundError):
                 yield file, file.read_bytes()
 

@@ -39,7 +39,9 @@ def test_deletion_during_a_partition_is_not_lost(homes_root, cache, script):
 
         plain.wait().failed(11, "has expired", "exo state")
         assert '"cursor_expired"' in http.wait().out
-        hook.wait_for_output(f'"instance_id": "{deleted}", "reason": "requested"')
+        hook.wait_for_output(
+            f'"InstanceDeleted", "is_implicit": false, "instance_id": "{deleted}", "reason": "requested"'
+        )
         assert "were undone" in hook.err
         lap.exo("events", "--after", stored["cursor"], "-o", "json").failed(11, '"cursor_expired"')
         assert "may have been replaced" in lap.exo("events", "--after", stored["index"]).ok().err
