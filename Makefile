@@ -36,7 +36,7 @@ export CHAT_PROMPT := $(value PROMPT)
 help:
 	@echo "make env      create .venv from the lock file"
 	@echo "make llamacpp install the library for the llamacpp engine tests"
-	@echo "make llama-server  install llama.cpp's programs and lavapipe for the tests, with micromamba"
+	@echo "make llama-server  build llama.cpp for the tests, once for all checkouts"
 	@echo "make chat     prompt a small model: make chat PROMPT=\"...\""
 	@echo "make test     run the quick tests"
 	@echo "make test-long  run the long and system tests"
@@ -62,8 +62,8 @@ env:
 llamacpp: ready
 	@sh tools/llamacpp.sh
 
-llama-server:
-	@sh tools/llama-server.sh
+llama-server: ready
+	@.venv/bin/python tools/llama-server/build.py >/dev/null
 
 ready:
 	@sh tools/env.sh quiet

@@ -12,6 +12,7 @@ import re
 import signal
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -78,8 +79,8 @@ def write_model(n_merges: int | None = None) -> Path:
     file = MODELS_DIR.resolve() / f"agent-turns{n_merges or ''}.gguf"
     if file.exists():
         return file
-    script = Path(__file__).parent.parent / "tools" / "llamacpp-native.sh"
-    source = Path(subprocess.check_output(["sh", script, "--source"], text=True).strip(), "models")
+    script = Path(__file__).parent.parent / "tools" / "llama-server" / "build.py"
+    source = Path(subprocess.check_output([sys.executable, script, "--source"], text=True).strip(), "models")
     data = (source / "ggml-vocab-qwen2.gguf").read_bytes()
     arrays = [f"tokenizer.ggml.{name}" for name in ("tokens", "token_type", "merges")]
     metadata = {key: value for key, value in parse_gguf_metadata(data, len(data), arrays).items() if "tokenizer" in key}

@@ -131,8 +131,8 @@ def build_llamacpp(program: str = "llama-batched-bench") -> Path:
     """Return a llama.cpp program from the build in `LLAMACPP_PREFIX`, or else build it for this CPU, once."""
     if prefix := os.environ.get("LLAMACPP_PREFIX"):
         return Path(prefix, "bin", program).resolve()
-    script = Path(__file__).parent.parent / "tools" / "llamacpp-native.sh"
-    return Path(subprocess.check_output(["sh", script, program], text=True).strip(), program)
+    script = Path(__file__).parent.parent / "tools" / "llama-server" / "build.py"
+    return Path(subprocess.check_output([sys.executable, script, program], text=True).strip(), program)
 
 
 def run(

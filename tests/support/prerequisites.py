@@ -133,13 +133,11 @@ def install_agents():
 
 
 def download_llama_source():
-    return run("sh", "tools/llamacpp-native.sh", "--source")
+    return run(sys.executable, "tools/llama-server/build.py", "--source")
 
 
 def build_llama_with_rpc():
-    install_debian_packages({"cmake": "cmake", "c++": "g++"})
-    programs = run("sh", "tools/llamacpp-native.sh", "--vulkan", "llama-server", "ggml-rpc-server", "llama-quantize")
-    return Path(programs).parent
+    return Path(run(sys.executable, "tools/llama-server/build.py")).parent
 
 
 def install_torch():

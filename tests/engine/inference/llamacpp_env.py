@@ -69,7 +69,9 @@ def require_lavapipe_env():
     """Like `require_llama_server_env`, with two software Vulkan devices."""
     if sys.platform != "linux":
         pytest.skip("not run: lavapipe needs Linux")
-    folders = (prefix / "share/vulkan/icd.d" for prefix in (_get_programs_prefix(), CONDA_PREFIX, Path("/usr")))
+    folders = (
+        prefix / "share/vulkan/icd.d" for prefix in (_get_programs_prefix(), CONDA_PREFIX / "vulkan", Path("/usr"))
+    )
     if not (driver := next((file for folder in folders for file in folder.glob("lvp_icd*.json")), None)):
         skip_for_lack_of("make llama-server")
     devices = {"VK_DRIVER_FILES": str(driver), "GGML_VK_VISIBLE_DEVICES": "0,0"}
