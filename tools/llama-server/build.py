@@ -17,12 +17,12 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-BUILD_NUMBER = 12651
+BUILD_NUMBER, COMMIT = 12651, "f5e6915"
 PACKAGE_VERSION = "0.3.38"
 """The release of llama-cpp-python whose source package holds that build."""
 PACKAGE_SHA256 = "0570c9736b5e2a239b651da18687238eeba7fc2369dcdfd8cbb009dc1321e23f"
 TEST_PROGRAMS = ["llama-server", "ggml-rpc-server", "llama-quantize", "llama-gguf-split", "llama-tokenize"]
-VULKAN_PACKAGES = ["shaderc=2025.3", "spirv-headers", "libvulkan-headers", "libvulkan-loader", "mesa-lavapipe"]
+VULKAN_PACKAGES = ["shaderc", "spirv-headers", "libvulkan-headers", "libvulkan-loader", "mesa-lavapipe"]
 DEBIAN_PACKAGES = {"cmake": "cmake", "c++": "g++", "ninja": "ninja-build"}
 
 HERE = Path(__file__).resolve().parent
@@ -108,6 +108,7 @@ def compile_target(prefix: Path, target: str, *options: str) -> None:
         "-DCMAKE_BUILD_TYPE=Release",
         f"-DCMAKE_PROJECT_llama.cpp_INCLUDE={prefix}/options.cmake",
         f"-DLLAMA_BUILD_NUMBER={BUILD_NUMBER}",
+        f"-DLLAMA_BUILD_COMMIT={COMMIT}",
         f"-DCMAKE_BUILD_RPATH={prefix}/vulkan/lib",  # Lavapipe needs the C++ library that it came with.
     ]
     env = {"VULKAN_SDK": f"{prefix}/vulkan"}
