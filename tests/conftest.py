@@ -115,10 +115,24 @@ def pytest_runtest_protocol(item):
     with pytest.MonkeyPatch.context() as patch:
         if item.get_closest_marker("gpu_path"):
             patch.setenv(EMULATE_GPU_ENV, "1")
-        elif item.get_closest_marker("cpu_path") or any(map(item.path.parent.match, _CPU_FOLDERS)):
+            with _restore_memory_limit():
+                return (yield)
+        if item.get_closest_marker("cpu_path") or any(map(item.path.parent.match, _CPU_FOLDERS)):
             with _force_cpu(patch):
                 return (yield)
         return (yield)
+
+
+@contextmanager
+def _restore_memory_limit():
+    """An engine on a GPU sets MLX's limit for the whole process."""
+    import mlx.core as mx
+
+    limit_bytes = mx.get_memory_limit()
+    try:
+        yield
+    finally:
+        mx.set_memory_limit(limit_bytes)
 
 
 @contextmanager

@@ -216,12 +216,18 @@ def _process_bytes(profile: EngineProfile, *, on_cpu: bool) -> int:
     return profile.runner_bytes + (profile.cpu_overhead_bytes if on_cpu else 0)
 
 
-def _estimate_embedding(card: ModelCard, profile: EngineProfile, context_tokens: int, *, on_cpu: bool) -> MemoryCost:
-    """Estimate an embedding model's cost: its weights, and one layer's float32 activations. It has no KV cache."""
+def embedding_workspace_bytes(card: ModelCard, profile: EngineProfile, context_tokens: int, *, on_cpu: bool) -> int:
+    """Return the size of one layer's float32 activations for a full batch."""
     batch_tokens = max(context_tokens, EMBEDDING_CPU_BATCH_TOKENS if on_cpu else profile.gpu_batch_tokens)
     # With temporary copies, allow each token 12 hidden states, 6 MLP activations and 4 rows of the attention mask.
     values_per_token = 12 * card.hidden_size + 6 * _mlp_width(card) + 4 * context_tokens
-    runner_bytes = _process_bytes(profile, on_cpu=on_cpu) + FLOAT32_BYTES * batch_tokens * values_per_token
+    return FLOAT32_BYTES * batch_tokens * values_per_token
+
+
+def _estimate_embedding(card: ModelCard, profile: EngineProfile, context_tokens: int, *, on_cpu: bool) -> MemoryCost:
+    """Estimate an embedding model's cost: its weights and its workspace. It has no KV cache."""
+    workspace_bytes = embedding_workspace_bytes(card, profile, context_tokens, on_cpu=on_cpu)
+    runner_bytes = _process_bytes(profile, on_cpu=on_cpu) + workspace_bytes
     return MemoryCost(runner_bytes, card.embedding_bytes + _vocabulary_bytes(card, profile), card.layer_bytes)
 
 

@@ -13,6 +13,7 @@ import mlx.core as mx
 
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS
 from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx.allocator import limit_memory
 from exo_cli.engine.inference.mlx.caches.kv_cache import KVCacheStore, PromptCache, cache_state
 from exo_cli.engine.inference.mlx.caches.rank_cache import RankCache, RankMethod
 from exo_cli.engine.inference.mlx.emulated_gpu import enforcing_cuda_rules
@@ -132,15 +133,17 @@ class GenericModel(ModelAdapter):
     allows_padded_prefill = False
     image_inputs: ImageInputs | None = None
 
-    def __init__(self, model: Any, new_cache: Any) -> None:
+    def __init__(self, model: Any, new_cache: Any, workspace_bytes: int | None = None) -> None:
         self._model = model
         self._new_cache = new_cache
+        self._workspace_bytes = workspace_bytes
 
     def new_cache(self) -> PromptCache:
         return list(self._new_cache(self._model))
 
     def forward_tokens(self, tokens: mx.array, cache: PromptCache) -> mx.array:
         """Return the logits of all positions, [B, L, V]."""
+        limit_memory(self._workspace_bytes)
         with enforcing_cuda_rules():
             logits: mx.array = self._model(tokens, cache=cache)
         return logits
@@ -259,11 +262,12 @@ class Stage(ModelAdapter):
     `hidden_size` is the W that this rank receives. `placeholders` holds the indexes of other ranks' layer caches.
     """
 
-    def __init__(self, model: Any, stage_spec: StageSpec) -> None:
-        """Wrap a loaded model that `prune_to_stage` has pruned to `stage_spec`."""
+    def __init__(self, model: Any, stage_spec: StageSpec, workspace_bytes: int | None = None) -> None:
+        """Wrap a loaded model that `prune_to_stage` has pruned to `stage_spec`. A pass may take `workspace_bytes`."""
         layers = stage_spec.layers
         self._model = model
         self._local_layers = layers
+        self._workspace_bytes = workspace_bytes
         self.image_inputs: ImageInputs | None = None
         dataflow = get_dataflow(model)
         n_layers = len(dataflow.layers)
@@ -340,6 +344,7 @@ class Stage(ModelAdapter):
         """Run a partial pass with the pending image inputs, which it consumes, and return the outgoing frame."""
         images = self.image_inputs
         self.image_inputs = None
+        limit_memory(self._workspace_bytes)
         with enforcing_cuda_rules():
             if not images:
                 return pack_frame(partial_pass.outgoing, partial_pass.run_layers(tokens, cache, arrays, **options))

@@ -17,6 +17,7 @@ import mlx.core as mx
 
 from exo_cli.engine.core.chunks import Usage
 from exo_cli.engine.core.images import Image, ImageProgress
+from exo_cli.engine.core.models.diffusion import diffusion_workspace_bytes
 from exo_cli.engine.core.tasks import GenerationParams, ImageParams
 from exo_cli.engine.inference import (
     Cancelled,
@@ -31,6 +32,7 @@ from exo_cli.engine.inference import (
 )
 from exo_cli.engine.inference.image_decoding import decode_image
 from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx.allocator import limit_memory
 from exo_cli.engine.inference.mlx.diffusion.inputs import as_file, resolve_size
 from exo_cli.engine.inference.mlx.diffusion.pipeline import DiffusionPipeline
 from exo_cli.engine.inference.mlx.mode_checks import check_device
@@ -102,6 +104,7 @@ class DiffusionEngine:
             pipeline.use_cpu_kernels(self._config.threads)
         self._pipeline = pipeline
         device.wire_weights()
+        limit_memory(diffusion_workspace_bytes(card, self._config.instance.context_tokens, on_cpu=False))
         return LoadResult(model_bytes)
 
     def _run_task(self, task_id: str, params: ImageParams, cancelled: Cancelled) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 import mlx.core as mx
 
 from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, ENGINES
+from exo_cli.engine.core.placement.memory import embedding_workspace_bytes
 from exo_cli.engine.core.tasks import EmbeddingParams, GenerationParams
 from exo_cli.engine.inference import (
     Cancelled,
@@ -25,6 +26,7 @@ from exo_cli.engine.inference.embedding.inputs import check_request
 from exo_cli.engine.inference.embedding.scheduler import EmbeddingRequest, EmbeddingScheduler
 from exo_cli.engine.inference.health_check import build_minimal_embedding, run_request
 from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx.allocator import limit_memory
 from exo_cli.engine.inference.mlx.cpu import ops
 from exo_cli.engine.inference.mlx.embedding.model import EmbeddingModel
 from exo_cli.engine.inference.mlx.embedding.tokenizer import InputTokenizer
@@ -60,8 +62,8 @@ class EmbeddingEngine:
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         """Load the tokenizer and weights. On a CPU, compute in float32 and install exo's kernels if there are any."""
         check_device(self._config)
-        _configure_allocator()
         if not device.on_gpu():
+            _configure_cpu_allocator()
             ops.install_cpu_ops()
         max_tokens = self._config.instance.context_tokens
         self._tokenizer = InputTokenizer(model_path, max_tokens, self._card.vocab_size)
@@ -79,6 +81,7 @@ class EmbeddingEngine:
             self._model.use_cpu_kernels(self._config.threads)
         on_progress(self._card.n_layers, self._card.n_layers)
         device.wire_weights()
+        limit_memory(embedding_workspace_bytes(self._card, ENGINES["mlx-embedding"], max_tokens, on_cpu=False))
         return LoadResult(loader.model_bytes(network))
 
     def warmup(self, cancelled: Cancelled) -> None:
@@ -113,9 +116,9 @@ class EmbeddingEngine:
         """Do nothing: the process exit frees the weights."""
 
 
-def _configure_allocator() -> None:
+def _configure_cpu_allocator() -> None:
     """Make the allocator keep freed activations for reuse. Page faults otherwise take a tenth of a CPU's time."""
-    if device.on_gpu() or sys.platform != "linux":
+    if sys.platform != "linux":
         mx.set_cache_limit(_BUFFER_CACHE_BYTES)
     else:
         # MLX reuses a buffer only for an array of almost the same size, whereas malloc splits and merges them.

@@ -303,11 +303,25 @@ class ShardLoader:
             on_gpu=self._all_on_gpu,
         )
 
+    def _size_gpu_workspace(self) -> int:
+        """Return the memory that placement reserves for this rank's forward passes if it is on a GPU."""
+        instance = self._config.instance
+        memory = RuntimeMemory(
+            instance.model_card,
+            instance.context_tokens,
+            on_cpu=False,
+            tensor_slice=instance.tensor_slices[self._config.shard.rank],
+            options=instance,
+            fused_prefill=self._fused_prefill,
+        )
+        return memory.workspace_bytes
+
     def _create_model_runner(self, mtp: MtpDrafter | None) -> tuple[ModelRunner, RankProfiler | None]:
         """Wrap the model in rank 0's runner. Only a split model has a profiler."""
         is_eager = self._has_matmul_kernels  # The CPU kernels compute at once, whereas MLX's operations are lazy.
         if not self._folder.is_native and self._ring is None:  # An unknown architecture runs as a black box.
-            generic = GenericModel(self._model, import_model_module("cache").make_prompt_cache)
+            new_cache = import_model_module("cache").make_prompt_cache
+            generic = GenericModel(self._model, new_cache, self._size_gpu_workspace())
             return LocalModelRunner(self._capture(generic, self._model, self._path), eager=is_eager), None
         stage = self._create_stage()
         if mtp is not None:
@@ -354,7 +368,7 @@ class ShardLoader:
             loader.compute_in_weight_dtype(model)
         self.model_bytes += loader.model_bytes(model)
         self._install_kernels_and_adapter(model, adapter=None)
-        stage = self._capture(Stage(model, stage_spec), model, path)
+        stage = self._capture(Stage(model, stage_spec, self._size_gpu_workspace()), model, path)
         return DraftModel(stage, card, target, draft.context_tokens, self._fused_prefill)
 
     def _load_mtp_drafter(self) -> MtpDrafter | None:
@@ -372,7 +386,8 @@ class ShardLoader:
         return MtpDrafter(head, self._model, self._config.instance.context_tokens)
 
     def _create_stage(self) -> Stage:
-        return self._capture(Stage(self._model, self._stage_spec), self._model, self._path)
+        stage = Stage(self._model, self._stage_spec, self._size_gpu_workspace())
+        return self._capture(stage, self._model, self._path)
 
     def _capture[Adapter: ModelAdapter](self, adapter: Adapter, model: object, path: Path) -> Adapter:
         """Return `adapter`, after making it record its forward passes as native programs if fast CPU kernels run."""
