@@ -123,7 +123,7 @@ async def test_welcome_gives_a_route_to_an_unreachable_advertised_address(pair, 
     assert (await pair.network.request(vpn, POLL, 5)).source == "b"
 
 
-@pytest.mark.parametrize("version", [10, 12])
+@pytest.mark.parametrize("version", [11, 13])
 async def test_peer_of_another_version_is_recorded_until_it_is_upgraded(pair, autojump_clock, version):
     with pytest.raises(InvalidMessageError):
         pair.network.accept(

@@ -19,7 +19,7 @@ from exo_cli.engine.core.events import By, Event, Record
 from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.protocol.upgrade import UNCHANGED_SINCE_FORMAT, upgrade
 
-LOG_FORMAT_VERSION = 11
+LOG_FORMAT_VERSION = 12
 OLDEST_LOG_FORMAT = 1
 MAX_LOG_LINE_BYTES = 64 << 20
 

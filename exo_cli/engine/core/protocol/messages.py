@@ -29,7 +29,7 @@ from exo_cli.engine.core.tasks import (
 )
 from exo_cli.engine.core.topology import NodeFacts
 
-PROTOCOL_VERSION = 11
+PROTOCOL_VERSION = 12
 RELEASES_BY_PROTOCOL = {
     1: "0.1.0",
     3: "0.2.0",
@@ -40,6 +40,7 @@ RELEASES_BY_PROTOCOL = {
     8: "0.7.0",
     9: "0.8.0",
     10: "0.9.0",
+    11: "0.10.0",
 }
 """The release behind each older protocol. The first two report their version as 0.1.0."""
 CLIENT_PROTOCOL_VERSION = 1

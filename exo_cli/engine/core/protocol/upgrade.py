@@ -144,7 +144,10 @@ def complete_state(state: State, log_format: int) -> None:
 
     A follower whose result differs from the master's takes the master's snapshot.
     """
-    if log_format >= 10:  # Its records state the declarations, the roster and the cordons in full.
+    if log_format >= 11:
+        return
+
+    if log_format == 10:  # Its records state the declarations, the roster and the cordons in full.
         for model_id, declaration in state.declarations.items():
             state.declarations[model_id] = name_revision(restore_owner(declaration))
         sort_declarations(state)

@@ -327,7 +327,7 @@ def test_junk_message_raises_only_invalid_message_error(junk):
         assert caught.value.reason in {"malformed", "protocol"}
 
 
-@pytest.mark.parametrize("bomb", [b"[" * 200_000, b'{"a":' * 200_000, b'{"v":11,"a":' + b"[" * 200_000])
+@pytest.mark.parametrize("bomb", [b"[" * 200_000, b'{"a":' * 200_000, b'{"v":12,"a":' + b"[" * 200_000])
 def test_deeply_nested_json_is_rejected(bomb):
     with pytest.raises(InvalidMessageError):
         decode_envelope(bomb)
@@ -341,8 +341,8 @@ def test_deeply_nested_json_is_rejected(bomb):
 
 def test_protocol_mismatch_error_includes_version():
     envelope = json.loads(encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())))
-    envelope |= {"v": 12, "more": True}
-    with pytest.raises(InvalidMessageError, match=r"protocol 12.*upgrade exo on this machine") as caught:
+    envelope |= {"v": 13, "more": True}
+    with pytest.raises(InvalidMessageError, match=r"protocol 13.*upgrade exo on this machine") as caught:
         decode_envelope(json.dumps(envelope).encode())
     assert caught.value.reason == "protocol"
 
@@ -350,7 +350,7 @@ def test_protocol_mismatch_error_includes_version():
 def test_protocol_mismatch_is_rejected_despite_valid_fields():
     envelope = json.loads(encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())))
     with pytest.raises(InvalidMessageError) as caught:
-        decode_envelope(json.dumps(envelope | {"v": 12}).encode())
+        decode_envelope(json.dumps(envelope | {"v": 13}).encode())
     assert caught.value.reason == "protocol"
 
 
@@ -367,6 +367,7 @@ def test_protocol_mismatch_is_rejected_despite_valid_fields():
         (8, r" \(exo 0.7.0\)"),
         (9, r" \(exo 0.8.0\)"),
         (10, r" \(exo 0.9.0\)"),
+        (11, r" \(exo 0.10.0\)"),
     ],
 )
 def test_older_peer_is_readable_but_must_upgrade(version, release):

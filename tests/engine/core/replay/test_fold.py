@@ -75,7 +75,7 @@ def summarize_findings(fold):
 def test_fold_reconstructs_state():
     fold = fold_lines(make_header(), *RECORDS, make_footer(state_at(6)))
     assert fold.result() == {
-        "format": "exo-log/11",
+        "format": "exo-log/12",
         "events": 7,
         "first_index": 0,
         "last_index": 6,
