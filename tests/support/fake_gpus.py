@@ -83,16 +83,16 @@ class FakePc:
         sizes = {"mem_info_vram_total": vram_bytes, "mem_info_vram_used": used_bytes, "mem_info_gtt_total": gtt_bytes}
         self.add_pci(f"0000:{bus:02x}:00.0", "0x1002", sizes | ({"hwmon/hwmon3/in1_label": "vddnb"} if is_apu else {}))
 
-    def set_nvidia(self, bus, name, total_mib, free_mib, *, wsl=False, capability=(8, 6), cuda=(13, 0)):
+    def set_nvidia(self, bus, name, total_mib, free_mib, *, wsl=False, capability=(8, 6), cuda=(13, 0), n_cores=0):
         """Add or update a card, with sizes of None for unified memory. WSL2 has no sysfs entry for it."""
         sizes = (-1, -1) if total_mib is None else (total_mib * MIB, free_mib * MIB)
-        self.cards[bus] = (card_uuid(bus), f"00000000:{bus:02X}:00.0", *sizes, *capability, name)
+        self.cards[bus] = (card_uuid(bus), f"00000000:{bus:02X}:00.0", *sizes, *capability, n_cores, name)
         self._install_nvidia_driver("dev/dxg" if wsl else "dev/nvidiactl", cuda)
         if not wsl:
             self.add_pci(f"0000:{bus:02x}:00.0", "0x10de")
 
     def add_jetson(self):
-        self.cards[0] = (card_uuid(0).removeprefix("GPU-"), "-", -1, -1, 8, 7, "Orin (nvgpu)")
+        self.cards[0] = (card_uuid(0).removeprefix("GPU-"), "-", -1, -1, 8, 7, 0, "Orin (nvgpu)")
         self._install_nvidia_driver("dev/nvgpu", (12, 6))
 
     def _install_nvidia_driver(self, device_file, cuda):

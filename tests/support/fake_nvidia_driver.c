@@ -9,7 +9,7 @@
 
 enum { SUCCESS = 0, NOT_SUPPORTED = 3, INSUFFICIENT_SIZE = 7, DRIVER_NOT_LOADED = 9, GPU_IS_LOST = 15, MAX_ROWS = 16 };
 
-typedef struct { char uuid[96], address[32], name[96]; long long total, free; int major, minor; } Card;
+typedef struct { char uuid[96], address[32], name[96]; long long total, free; int major, minor, cores; } Card;
 typedef struct { char legacy_id[16]; unsigned ids[5]; char bus_id[32]; } PciInfo;
 typedef struct { unsigned long long total, free, used; } Memory;
 typedef struct { unsigned pid; unsigned long long used; unsigned gpu_instance, compute_instance; } Process;
@@ -35,8 +35,9 @@ int nvmlInitWithFlags(unsigned flags) {
     if (hangs) sleep(60);
     if (!file || fscanf(file, "%d", &cuda_version) != 1) return DRIVER_NOT_LOADED;
     for (Card *c = cards; n_cards < MAX_ROWS; c++, n_cards++) {
-        const char *format = "%95s %31s %lld %lld %d %d %95[^\n]";
-        if (fscanf(file, format, c->uuid, c->address, &c->total, &c->free, &c->major, &c->minor, c->name) != 7) break;
+        const char *format = "%95s %31s %lld %lld %d %d %d %95[^\n]";
+        int n = fscanf(file, format, c->uuid, c->address, &c->total, &c->free, &c->major, &c->minor, &c->cores, c->name);
+        if (n != 8) break;
     }
     return SUCCESS;
 }
@@ -82,6 +83,11 @@ int nvmlDeviceGetCudaComputeCapability(Card *card, int *major, int *minor) {
     *major = card->major;
     *minor = card->minor;
     return SUCCESS;
+}
+
+int nvmlDeviceGetNumGpuCores(Card *card, unsigned *cores) {
+    *cores = card->cores;
+    return card->cores ? SUCCESS : NOT_SUPPORTED;
 }
 
 int nvmlDeviceGetComputeRunningProcesses_v3(Card *card, unsigned *count, Process *processes) {

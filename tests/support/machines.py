@@ -5,6 +5,7 @@ import functools
 from exo_cli.engine.core.devices import Device, Host
 from exo_cli.engine.core.errors import Rejection, rejection_to_error
 from exo_cli.engine.core.placement import plan_placement
+from exo_cli.engine.core.placement.offload import count_margin_bytes
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.scheduler.instances import select_context
@@ -25,6 +26,10 @@ def make_card_device(gib, index=0, **overrides):
     size = int(gib * GIB)
     fields = {"device_id": f"gpu{index}", "name": f"{gib} GB card", "backend": "cuda", "llamacpp_name": f"CUDA{index}"}
     return Device(**fields | {"memory_bytes": size, "free_bytes": size - DESKTOP_BYTES} | overrides)
+
+
+DEVICE_MARGIN_BYTES = count_margin_bytes(make_card_device(12))
+"""What llama.cpp is planned to take of such a card besides its buffers."""
 
 
 def make_machine(name, ram_gib, *devices, host_id=None, runner_bytes=0, **overrides):

@@ -11,6 +11,7 @@ MAX_DEVICES = 32
 CPU_ID = "cpu"
 SYSTEM_BYTES = 3 << 30
 """The RAM that an operating system and its desktop are assumed to use with no application open."""
+_USUAL_DRIVER_BYTES = 256 << 20
 Backend = Literal["cuda", "rocm", "vulkan", "metal", "sycl", "other"]
 DeviceId = Annotated[str, Field(pattern=r"^[A-Za-z0-9_.:-]{1,64}$")]
 Bytes = Annotated[int, Field(ge=0, lt=1 << 60)]
@@ -55,6 +56,7 @@ class Device(FrozenModel):
         runs_mlx: Whether this node's MLX runners compute on it. At most one device of a node does.
         llamacpp_name: Its name in the node's llama.cpp build, such as `CUDA0`. Null if that build cannot use it.
         compute_capability: That of an NVIDIA card, such as (8, 6). Absent before format 11.
+        cuda_context_bytes: What CUDA's context takes of an NVIDIA card in each process. Absent before format 12.
     """
 
     device_id: DeviceId
@@ -68,6 +70,14 @@ class Device(FrozenModel):
     runs_mlx: bool = False
     llamacpp_name: DeviceId | None = None
     compute_capability: ComputeCapability | None = Field(default=None, exclude_if=is_none)
+    cuda_context_bytes: Bytes | None = Field(default=None, exclude_if=is_none)
+
+    @property
+    def driver_bytes(self) -> int:
+        """What the driver takes of a card for each process that uses it, before any buffer or kernel is loaded."""
+        if self.shares_ram:
+            return 0
+        return self.cuda_context_bytes or _USUAL_DRIVER_BYTES
 
     @property
     def is_integrated(self) -> bool:

@@ -28,8 +28,8 @@ from exo_cli.engine.core.placement.gguf_drafts import (
 from exo_cli.engine.core.placement.gguf_memory import GgufMemory, count_rpc_graph_bytes
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 
-DEVICE_MARGIN_BYTES = 384 << 20
-"""What a process takes on a card besides its buffers: the driver's context, the kernels and their scratch space."""
+_KERNEL_BYTES = 128 << 20
+"""What llama.cpp takes of a card besides its buffers and the driver's context: its kernels and their scratch space."""
 HOST_MARGIN_BYTES, GPU_LIBRARY_BYTES = 64 << 20, 512 << 20
 """RAM besides the buffers and the runner: the server's graphs, and a GPU's driver, libraries and shader compiler."""
 TUNNEL_BYTES = 48 << 20
@@ -157,6 +157,11 @@ def can_cache_experts(layout: GgufLayout, n_gpus: int, first_expert_layer: int) 
 def runs_cache_in_graph(budget: MachineBudget, device: Device) -> bool:
     """Return whether a GPU looks up and fills the expert cache itself. Others wait for the host at every layer."""
     return budget.caches_experts_in_graph and device.backend == "cuda" and not device.shares_ram
+
+
+def count_margin_bytes(device: Device) -> int:
+    """Return what llama.cpp takes of a card besides the buffers that it reports."""
+    return 0 if device.shares_ram else device.driver_bytes + _KERNEL_BYTES
 
 
 def _prefix_sums(pattern: Sequence[int], spec_bytes: Sequence[int], head_bytes: int = 0) -> list[int]:
@@ -414,9 +419,8 @@ class _Planner:
     def _count_gpu_buffer_bytes(self, device: Device, *, is_last_gpu: bool) -> int:
         compute_bytes = self._gpu_sizing.compute_bytes(has_head=self._can_offload_output_head and is_last_gpu)
         compute_bytes += self._gpu_sizing.attention_scratch_bytes(device.backend)
-        margin_bytes = 0 if device.shares_ram else DEVICE_MARGIN_BYTES
         mtp_bytes = self._count_builtin_mtp_bytes(on_gpu=True) if is_last_gpu else 0
-        return compute_bytes + margin_bytes + mtp_bytes
+        return compute_bytes + count_margin_bytes(device) + mtp_bytes
 
     def _count_gpu_bytes(self, end: int, first_expert_layer: int, n_layers: int) -> int:
         """Return the weights and caches of the `n_layers` before `end`, without experts before `first_expert_layer`."""

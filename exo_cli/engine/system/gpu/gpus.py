@@ -47,6 +47,7 @@ class Gpu:
     aliases: tuple[str, ...] = ()
     compute_capability: tuple[int, int] | None = None
     cuda_version: tuple[int, int] | None = None
+    cuda_context_bytes: int | None = None
 
 
 def list_gpus(root: Path = ROOT) -> list[Gpu]:
@@ -77,6 +78,7 @@ def list_gpus(root: Path = ROOT) -> list[Gpu]:
             uuid=card.uuid,
             compute_capability=card.compute_capability,
             cuda_version=card.cuda_version,
+            cuda_context_bytes=card.context_bytes,
             cuda_index=visible_uuids.index(card.uuid) if card.uuid in visible_uuids else None,
             is_hidden=card.uuid not in visible_uuids,
         )

@@ -16,6 +16,10 @@ from exo_cli.engine.system.machine.wsl import has_wsl_gpu
 VISIBLE_DEVICES_ENV = "CUDA_VISIBLE_DEVICES"
 QUERY_TIMEOUT_SECONDS = 10.0
 _MIN_MLX_CAPABILITY = (7, 5)
+_CONTEXT_BASE_BYTES, _CONTEXT_THREAD_BYTES = 16 << 20, 2 << 10
+_THREADS_PER_CORE = {(6, 0): 32, (7, 0): 32, (8, 0): 32, (8, 6): 12, (8, 9): 12, (12, 0): 12}
+"""By compute capability: the threads that a multiprocessor can hold, divided by its cores."""
+_USUAL_THREADS_PER_CORE = 16
 _QUERY_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.system.gpu.nvidia_query")
 _WSL_LIBRARY_DIR = "usr/lib/wsl/lib"
 _DEVICE_FILES = ("dev/nvidiactl", "dev/nvgpu")  # The second is a Jetson's.
@@ -42,6 +46,15 @@ class NvidiaCard:
     compute_capability: tuple[int, int] | None = None
     cuda_version: tuple[int, int] | None = None
     process_bytes: Mapping[int, int] = field(default_factory=dict[int, int])
+    n_cores: int | None = None
+
+    @property
+    def context_bytes(self) -> int | None:
+        """The size of a CUDA context, which has local memory for every thread that the card can hold."""
+        if not self.n_cores or self.compute_capability is None:
+            return None
+        n_threads = self.n_cores * _THREADS_PER_CORE.get(self.compute_capability, _USUAL_THREADS_PER_CORE)
+        return _CONTEXT_BASE_BYTES + n_threads * _CONTEXT_THREAD_BYTES
 
 
 def has_nvidia_driver(root: Path = ROOT) -> bool:

@@ -36,6 +36,7 @@ def _describe_card(handle: object) -> dict[str, Any]:
         "memory_bytes": None,
         "free_bytes": None,
         "compute_capability": None,
+        "n_cores": None,
         "processes": [],
     }
     with suppress(pynvml.NVMLError):  # A Jetson's GPU is no PCI device.
@@ -45,6 +46,8 @@ def _describe_card(handle: object) -> dict[str, Any]:
         card |= {"memory_bytes": memory.total, "free_bytes": memory.free}
     with suppress(pynvml.NVMLError):
         card["compute_capability"] = pynvml.nvmlDeviceGetCudaComputeCapability(handle)
+    with suppress(pynvml.NVMLError):
+        card["n_cores"] = pynvml.nvmlDeviceGetNumGpuCores(handle)
     with suppress(pynvml.NVMLError):
         processes = pynvml.nvmlDeviceGetComputeRunningProcesses(handle)
         card["processes"] = [(each.pid, each.usedGpuMemory) for each in processes if each.usedGpuMemory is not None]

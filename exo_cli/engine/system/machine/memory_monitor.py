@@ -128,6 +128,7 @@ class MemoryMonitor:
                     runs_mlx=gpu is mlx_gpu,
                     llamacpp_name=gpu.llamacpp_name,
                     compute_capability=gpu.compute_capability,
+                    cuda_context_bytes=gpu.cuda_context_bytes,
                 )
             )
         return tuple(devices)

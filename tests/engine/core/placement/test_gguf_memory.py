@@ -11,14 +11,14 @@ import pytest
 from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.placement import plan_placement
 from exo_cli.engine.core.placement.gguf_memory import GgufMemory
-from exo_cli.engine.core.placement.offload import DEVICE_MARGIN_BYTES, GPU_LIBRARY_BYTES, HOST_MARGIN_BYTES
+from exo_cli.engine.core.placement.offload import GPU_LIBRARY_BYTES, HOST_MARGIN_BYTES
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.inference.llamacpp.settings import plan_settings, server_arguments
 from exo_cli.engine.store.inventory import read_gguf
 from exo_cli.engine.system.software.llama_server import file_stamp, read_help_words
 from tests.engine.inference.llamacpp_env import require_lavapipe_env
 from tests.support.builders import make_state
-from tests.support.machines import GIB, MIB, make_card_device, make_machine
+from tests.support.machines import DEVICE_MARGIN_BYTES, GIB, MIB, make_card_device, make_machine
 from tests.support.real_width_ggufs import LOOPED_RECIPES, RECIPES, write_sparse_gguf
 
 pytestmark = pytest.mark.system

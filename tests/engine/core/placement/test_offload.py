@@ -7,12 +7,12 @@ from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.placement import choose_plan, explain_plan, plan_placement
 from exo_cli.engine.core.placement.gguf_memory import GgufMemory
 from exo_cli.engine.core.placement.ledger import Ledger, find_overcommitments
-from exo_cli.engine.core.placement.offload import DEVICE_MARGIN_BYTES
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.instances import plan_with_evictions
 from exo_cli.engine.store.catalogue import load_catalog
 from tests.support.builders import make_state
 from tests.support.machines import (
+    DEVICE_MARGIN_BYTES,
     GIB,
     MIB,
     make_card_device,

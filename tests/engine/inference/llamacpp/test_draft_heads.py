@@ -7,7 +7,6 @@ import pytest
 
 from exo_cli.engine.core.errors import InfeasibleError
 from exo_cli.engine.core.placement import plan_placement
-from exo_cli.engine.core.placement.offload import DEVICE_MARGIN_BYTES
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.scheduler.placement_policy import ModelFormat, resolve_command
@@ -24,7 +23,7 @@ from tests.engine.inference.llamacpp_env import (
 )
 from tests.engine.runner.child_harness import RunnerProcess
 from tests.support.builders import make_state
-from tests.support.machines import MIB, make_card_device, make_machine
+from tests.support.machines import DEVICE_MARGIN_BYTES, MIB, make_card_device, make_machine
 
 
 @pytest.fixture(scope="module")

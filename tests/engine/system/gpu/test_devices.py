@@ -262,6 +262,24 @@ def test_driver_reports_the_capability_and_cuda_version_of_each_card_that_answer
     assert (gpu.compute_capability, gpu.cuda_version) == ((8, 9), (12, 8))
 
 
+@pytest.mark.parametrize(
+    ("name", "capability", "n_cores", "measured_mib"),
+    [
+        ("RTX 4060 Ti", (8, 9), 4352, 107),  # From llama.cpp's PR 23604, as is the next.
+        ("RTX PRO 6000", (12, 0), 24064, 555),
+        ("RTX 3090", (8, 6), 10496, 256),  # From InvokeAI's issue 9413.
+    ],
+)
+def test_driver_bytes_cover_the_measured_cuda_context(pc, name, capability, n_cores, measured_mib):
+    pc.set_nvidia(0x01, name, 12288, 12000, capability=capability, n_cores=n_cores)
+    assert 1 <= read_devices(start_monitor(pc))["nvidia0"].driver_bytes / (measured_mib * MIB) < 1.15
+
+
+def test_card_that_reports_no_cores_has_the_usual_driver_bytes(pc):
+    pc.set_nvidia(0x01, RTX_3060, 12288, 12000)
+    assert read_devices(start_monitor(pc))["nvidia0"].driver_bytes == 256 * MIB
+
+
 def test_driver_that_is_not_loaded_lists_no_card(pc):
     pc.set_nvidia(0x01, RTX_3060, 12288, 12000)
     (pc.driver / "cards").unlink()
