@@ -31,11 +31,10 @@ unexport PYTHONDONTWRITEBYTECODE
 unexport PROMPT
 export CHAT_PROMPT := $(value PROMPT)
 
-.PHONY: help env llamacpp llama-server ready chat test test-long test-slow test-numerics test-gpu test-arm explore check size plans lock bench oracle docs site sim clean
+.PHONY: help env llama-server ready chat test test-long test-slow test-numerics test-gpu test-arm explore check size plans lock bench oracle docs site sim clean
 
 help:
 	@echo "make env      create .venv from the lock file"
-	@echo "make llamacpp install the library for the llamacpp engine tests"
 	@echo "make llama-server  build llama.cpp for the tests, once for all checkouts"
 	@echo "make chat     prompt a small model: make chat PROMPT=\"...\""
 	@echo "make test     run the quick tests"
@@ -58,9 +57,6 @@ help:
 
 env:
 	@sh tools/env.sh
-
-llamacpp: ready
-	@sh tools/llamacpp.sh
 
 llama-server: ready
 	@.venv/bin/python tools/llama-server/build.py >/dev/null
@@ -88,20 +84,20 @@ test: ready
 	wait $$! || status=1; cat "$$log"; rm "$$log"; exit $$status
 
 # These tests mostly wait for other processes, so they need more workers than cores.
-test-long: llamacpp llama-server
+test-long: llama-server
 	@$(PYTEST) $(XDIST) -n 3 -m "(long or system) and not slow and not numerics and not explore" $(TESTS)
 
-test-slow: llamacpp llama-server
+test-slow: llama-server
 	@$(PYTEST) $(XDIST) -n 3 --timeout 1800 -m "slow and not numerics and not explore" $(TESTS)
 
-test-numerics: llamacpp llama-server
+test-numerics: llama-server
 	@$(PYTEST) $(XDIST) -n 2 --timeout 7200 -m "numerics and not explore" $(TESTS)
 
 # make test-long runs the same tests on lavapipe.
 test-gpu: ready
 	@EXO_TEST_REAL_GPU=1 $(PYTEST) -rA --tb=short -m "not slow" tests/gpu
 
-explore: llamacpp llama-server
+explore: llama-server
 	@.venv/bin/python -m tests.explore --minutes $(MINUTES)
 
 KERNEL_TESTS = $(patsubst %,tests/kernels/test_%.py,\
@@ -126,7 +122,7 @@ oracle: ready
 sim: ready
 	@.venv/bin/python -m tests.sim --seeds $(SEEDS)
 
-bench: llamacpp llama-server
+bench: llama-server
 	@.venv/bin/python -m bench
 
 docs: ready

@@ -60,6 +60,6 @@ def run() -> Iterator[Measurement]:
         return
     with tempfile.TemporaryDirectory() as root:
         model = write_model(Path(root, "m.gguf"), intermediate=1024, context=AGENT_CONTEXT_TOKENS)
-        with start_cluster(Path(root), GIGABIT, BACKEND_ENVS["llama-server"]()) as (first, _):
+        with start_cluster(Path(root), GIGABIT, BACKEND_ENVS["llamacpp"]()) as (first, _):
             for engine in ("mlx", "llamacpp"):
                 yield from measure(first, model, engine)

@@ -1,6 +1,6 @@
 """A stream and a short prompt during another client's long prefill: SmolLM2-135M on both engines and on a pipeline.
 
-FAIRNESS_CASES selects among mlx, llamacpp, pipeline and (not by default) llama-server.
+FAIRNESS_CASES selects among mlx, llamacpp and pipeline.
 Models are kept in MODEL_CACHE.
 """
 

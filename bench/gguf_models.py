@@ -32,7 +32,7 @@ from bench.throughput import measure_bandwidth
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.store.inventory import read_gguf
 from exo_cli.engine.system.machine.resources import usable_cpu_count
-from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.models import reference
 from tests.models.model_cache import ModelCache
 from tests.models.nodes import Node
@@ -221,7 +221,7 @@ def run(
     defaults = (cache.gguf(size, preset, is_shortened=False) for size, preset in variants)
     with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
         # With both engines, so that the default has a choice.
-        node = stack.enter_context(Node(EXO, Path(home), {"PYTHONPATH": str(LLAMACPP_DIR)}))
+        node = stack.enter_context(Node(EXO, Path(home), require_llamacpp_env()))
         url = stack.enter_context(node.serve())
         for file in [file.resolve() for file in files] or defaults:
             name = f"{file.stem} on {node.exo('place', file, '--dry-run')['engine']}"

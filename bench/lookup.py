@@ -23,7 +23,7 @@ from pathlib import Path
 from bench.measure import Measurement, median_ratio, relative_spread
 from bench.servers import EXO
 from bench.widened_models import write_widened_case
-from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.models.model_cache import ModelCache
 from tests.models.nodes import Node
 
@@ -112,8 +112,8 @@ def compare(workload: str, nodes: Sequence[Node], model: str, requests: Requests
     )
 
 
-def measure(file: Path, requests: Requests, rounds: int, llama_server: str) -> Iterator[Measurement]:
-    environment = {"PYTHONPATH": str(LLAMACPP_DIR), "EXO_LLAMA_SERVER": llama_server}
+def measure(file: Path, requests: Requests, rounds: int) -> Iterator[Measurement]:
+    environment = require_llamacpp_env()
     with ExitStack() as stack:
         nodes = []
         for options in ((), ("--draft", "none")):
@@ -124,9 +124,9 @@ def measure(file: Path, requests: Requests, rounds: int, llama_server: str) -> I
             yield from compare(workload, nodes, model, requests, rounds)
 
 
-def run(file: Path | None = None, rounds: int = ROUNDS, llama_server: str = "wheel") -> Iterator[Measurement]:
+def run(file: Path | None = None, rounds: int = ROUNDS) -> Iterator[Measurement]:
     if file:
-        yield from measure(file, REQUESTS, rounds, llama_server)
+        yield from measure(file, REQUESTS, rounds)
         return
     with tempfile.TemporaryDirectory() as folder:
         cases = {
@@ -135,7 +135,7 @@ def run(file: Path | None = None, rounds: int = ROUNDS, llama_server: str = "whe
             "recurrent": (write_widened_case(Path(folder), "nemotron_h_moe"), list_forced_requests(Path(folder))),
         }
         for name, (case_file, requests) in cases.items():
-            for row in measure(case_file, requests, rounds, llama_server):
+            for row in measure(case_file, requests, rounds):
                 yield row._replace(what=f"{name}: {row.what}")
 
 
@@ -143,7 +143,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.lookup", description=__doc__)
     parser.add_argument("file", nargs="?", type=Path, help="a GGUF file, instead of the three models")
     parser.add_argument("--rounds", type=int, choices=range(1, 100), default=ROUNDS, metavar="N")
-    parser.add_argument("--llama-server", default="wheel", metavar="PROGRAM", help="an absolute path, or wheel")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the nodes too, which are daemons.
     for row in run(**vars(parser.parse_args())):
         print(f"{row.what:55} {row.value:10,.2f} {row.unit:6} {row.verdict}", flush=True)

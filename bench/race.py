@@ -30,7 +30,7 @@ from tests.models.model_cache import ModelCache
 CONTEXT_TOKENS, HISTORY_TOKENS = 1024, 480
 NEW_TOKENS, OUTPUT_TOKENS = AGENT.request.new_tokens // 4, AGENT.request.output_tokens // 4
 PLACEMENTS = {"mlx": ("a", "b", "a+b"), "llamacpp": ("a", "b")}
-"""llama.cpp runs from its wheel, which cannot split a model."""
+"""`second_machine` measures the splits of llama.cpp."""
 
 
 class Setup(NamedTuple):

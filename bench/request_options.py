@@ -21,8 +21,8 @@ from bench.agent_turns import BASELINE, ENGINES
 from bench.architectures import build_llamacpp
 from bench.gguf_models import post
 from bench.measure import ROUNDS, Measurement, median_ratio
-from bench.servers import EXO, llama_server, llamacpp_server
-from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
+from bench.servers import EXO, llama_server
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.models.model_cache import ModelCache
 from tests.models.nodes import Node
 
@@ -76,20 +76,16 @@ def compare(sides: Mapping[tuple[str, str], Ask], max_tokens: int, n_books: Iter
             yield Measurement(f"{label} / {BASELINE}", median_ratio(ours, rates[BASELINE, option]), target)
 
 
-def run(
-    engines: Sequence[str] = ENGINES, options: Sequence[str] = tuple(OPTIONS), *, wheel: bool = False
-) -> Iterator[Measurement]:
+def run(engines: Sequence[str] = ENGINES, options: Sequence[str] = tuple(OPTIONS)) -> Iterator[Measurement]:
     file = ModelCache().gguf("135m", "Q8_0").resolve()
     with ExitStack() as stack:
-        peer = stack.enter_context(
-            llamacpp_server(file) if wheel else llama_server(build_llamacpp("llama-server"), file)
-        )
+        peer = stack.enter_context(llama_server(build_llamacpp("llama-server"), file))
         sides: dict[tuple[str, str], Ask] = {}
         sides |= {(BASELINE, name): partial(request, peer.url, peer.model, OPTIONS[name]) for name in options}
         for engine in engines:
             home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             (home / "schema.json").write_text(json.dumps(SCHEMA))
-            node = stack.enter_context(Node(EXO, home, {"PYTHONPATH": str(LLAMACPP_DIR)}))
+            node = stack.enter_context(Node(EXO, home, require_llamacpp_env()))
             model, url = node.exo("place", file, "--engine", engine)["model"], stack.enter_context(node.serve())
             sides |= {(f"{engine} HTTP", name): partial(request, url, model, OPTIONS[name]) for name in options}
             if {"ordinary", "schema"}.issubset(options):
@@ -104,7 +100,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.request_options", description=__doc__)
     parser.add_argument("--engines", nargs="+", choices=ENGINES, default=ENGINES)
     parser.add_argument("--options", nargs="+", choices=OPTIONS, default=tuple(OPTIONS))
-    parser.add_argument("--wheel", action="store_true", help="compare with the engine's own build of llama.cpp")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the nodes too, which are daemons.
     for row in run(**vars(parser.parse_args())):
         print(f"{row.what:55} {row.value:10,.2f} {row.unit:6} {row.verdict}", flush=True)

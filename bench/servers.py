@@ -2,7 +2,6 @@
 
 import json
 import os
-import signal
 import subprocess
 import sys
 import tempfile
@@ -21,7 +20,7 @@ from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
 from exo_cli.engine.system.home.cluster_files import write_secret
 from exo_cli.engine.system.machine.resources import usable_cpu_count
 from tests.e2e.cluster import wait_until
-from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
+from tests.engine.inference.llamacpp_env import require_program
 from tests.models.nodes import Node, peak_rss_bytes
 from tests.support.command_lines import add_defaults
 from tests.support.ports import free_port
@@ -152,22 +151,6 @@ def mlx_lm_server(folder: Path) -> Iterator[Server]:
 
 
 def llamacpp_server(gguf: Path, context: int = CONTEXT_TOKENS, threads: int = 0) -> AbstractContextManager[Server]:
-    """Run the xllamacpp wheel's server, an AVX2 build on x86-64, by default on all cores. It needs `make llamacpp`."""
-    port = free_port()
-    command = [sys.executable, "-m", "bench.servers", gguf, port, context, threads or usable_cpu_count()]
-    return _run_server(command, port, gguf, PYTHONPATH=str(LLAMACPP_DIR))
-
-
-def run_llamacpp(gguf: str, port: str, context: str, threads: str) -> None:
-    import xllamacpp
-
-    params = xllamacpp.CommonParams()
-    params.model.path, params.hostnames, params.port = gguf, ["127.0.0.1"], int(port)
-    params.n_parallel, params.n_ctx = STREAMS, int(context)
-    params.cpuparams.n_threads = params.cpuparams_batch.n_threads = int(threads)
-    _server = xllamacpp.Server(params)
-    signal.pause()
-
-
-if __name__ == "__main__":
-    run_llamacpp(*sys.argv[1:])
+    """Run the build of `make llama-server` with a slot for each stream, by default on all cores."""
+    options = ["--parallel", STREAMS, "--ctx-size", context, "--threads", threads or usable_cpu_count()]
+    return llama_server(require_program("llama-server"), gguf, *options)

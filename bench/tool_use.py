@@ -19,9 +19,9 @@ from pathlib import Path
 
 import jsonschema_rs
 
-from bench.servers import EXO, STREAMS, llama_server, llamacpp_server
+from bench.servers import EXO, llama_server
 from bench.tool_use_cases import CASES, TOOLS, Case
-from tests.engine.inference.llamacpp_env import LLAMACPP_DIR, find_program
+from tests.engine.inference.llamacpp_env import find_program
 from tests.models.nodes import Node
 
 CONTEXT_TOKENS = 4096
@@ -61,21 +61,15 @@ def grade(case: Case, message: dict) -> str:
 @contextmanager
 def start_server(server: str, options: argparse.Namespace) -> Iterator[tuple[str, str]]:
     """Yield a server's URL and its name for the model."""
-    program = "wheel" if options.wheel else find_program("llama-server")
-    assert program, "needs make llama-server, or llama-server on PATH"
-    if server == "llama-server" and options.wheel:
-        # It uses Jinja by default, and divides the context among its slots.
-        with llamacpp_server(options.model, STREAMS * CONTEXT_TOKENS) as baseline:
-            yield baseline.url, baseline.model
-        return
+    program = find_program("llama-server")
+    assert program, "needs make llama-server"
     if server == "llama-server":
         with llama_server(program, options.model, "--jinja", "-c", CONTEXT_TOKENS, "-np", 1) as baseline:
             yield baseline.url, baseline.model
         return
-    environment = {"PYTHONPATH": str(LLAMACPP_DIR)}
     with (
         tempfile.TemporaryDirectory() as home,
-        Node(EXO, Path(home), environment, options=("--llama-server", program)) as node,
+        Node(EXO, Path(home), {}, options=("--llama-server", program)) as node,
     ):
         place = ("--engine", options.engine, "--context", CONTEXT_TOKENS, "--timeout", "30m")
         name = node.exo("place", options.model.absolute(), *place)["model"]
@@ -107,7 +101,6 @@ def main() -> int:
     parser.add_argument("model", type=Path, help="GGUF file")
     parser.add_argument("--server", choices=SERVERS, help="query only this server")
     parser.add_argument("--engine", choices=("llamacpp", "mlx"), default="llamacpp", help="exo's engine")
-    parser.add_argument("--wheel", action="store_true", help="use the xllamacpp wheel's AVX2 server on both sides")
     parser.add_argument("--limit", type=int, default=len(CASES), metavar="N", help="use the first N requests")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--think", action="store_true", help="turn reasoning on, for up to 1,024 tokens")
@@ -119,7 +112,6 @@ def main() -> int:
     cases, messages = CASES[: options.limit], {}
     for server in SERVERS:
         label = f"exo {options.engine}" if server == "exo" else server
-        label += " (wheel)" * options.wheel
         run = {"model": options.model.name, "server": label, "seed": options.seed, "think": options.think}
         messages[server] = {row["prompt"]: row["message"] for row in rows if row["run"] == run}
         remaining = [case for case in cases if case.prompt not in messages[server]]

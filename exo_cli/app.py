@@ -35,8 +35,8 @@ from exo_cli.config.settings import (
     get_settings,
     option_source,
 )
-from exo_cli.engine.core.errors import BadStateError, ExoError, FailedError, InternalError, UsageError
-from exo_cli.engine.core.hints import Hint, quote
+from exo_cli.engine.core.errors import BadStateError, ExoError, FailedError, InfeasibleError, InternalError, UsageError
+from exo_cli.engine.core.hints import Hint, quote, split_hint
 from exo_cli.engine.core.lib.units import parse_duration, parse_token_count
 from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.waits import set_wait_listener
@@ -412,13 +412,15 @@ def main(argv: list[str]) -> int:
 
 
 def _run_and_offer_upgrade(host: Host, argv: list[str]) -> int:
-    """Like `run_command`. If llama.cpp was too old for a model, report that on a terminal and offer a newer build."""
+    """Like `run_command`. If a model needs llama.cpp or a newer one, report that on a terminal and offer a build."""
     try:
         return run_command(host, argv)
-    except BadStateError as error:
+    except (BadStateError, InfeasibleError) as error:
         from exo_cli.engine.core.failure_causes import NEEDS_NEWER_LLAMACPP
 
-        if NEEDS_NEWER_LLAMACPP not in error.message or not host.is_interactive or host.selected_endpoint is not None:
+        commands = [split_hint(hint)[0] for hint in error.hints]
+        needs_build = NEEDS_NEWER_LLAMACPP in error.message or "exo engine install" in commands
+        if not needs_build or not host.is_interactive or host.selected_endpoint is not None:
             raise
         from exo_cli.commands.engine.first_run import GpuSetup
 

@@ -196,7 +196,7 @@ def isolated_home(homes_root, monkeypatch):
     monkeypatch.setenv("OLLAMA_MODELS", str(home / ".ollama/models"))
     monkeypatch.setenv("EXO_HOME", str(home / "exo"))
     monkeypatch.setenv("EXO_ALLOW_SLEEP", "1")  # Leave the host's power management alone.
-    monkeypatch.setenv("EXO_LLAMA_SERVER", "wheel")  # Ignore a llama-server on PATH.
+    monkeypatch.setenv("EXO_LLAMA_SERVER", "none")  # Ignore a llama-server on PATH.
     monkeypatch.setenv("EXO_SKIP_SPEED_PROBE", "1")
     monkeypatch.setenv("EXO_NODE_START_IDLE_TIMEOUT", "0")  # An on-demand node must not outlive its test.
     return home

@@ -38,7 +38,6 @@ from exo_cli.engine.runner import blas
 from exo_cli.engine.system.software.model_libraries import list_model_types
 from exo_cli.engine.system.software.pins import PINNED_VERSIONS, check_pinned_version
 from exo_serve import require_server_packages
-from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
 from tests.support.ports import free_port
 
 ROOT = Path(__file__).parent.parent
@@ -399,23 +398,7 @@ assert (mlx.core.ones((64, 64)) @ mlx.core.ones((64, 64)))[0, 0] == 64
     run_python(program, **environment)
 
 
-# -- xllamacpp, nng, Hypercorn and pydantic ---------------------------------------------------------------------------
-
-
-@pytest.mark.long
-@pytest.mark.skipif(not (LLAMACPP_DIR.exists() or find_spec("xllamacpp")), reason="needs the llamacpp extra")
-def test_wheel_parameters():
-    """Every field that exo sets exists, including those that only a GPU reaches."""
-    source = (ROOT / "exo_cli/engine/inference/llamacpp/wheel.py").read_text()
-    fields = re.findall(r"\b((?:params|draft|lookup)\.[\w.]+) = ", source)
-    assert "params.tensor_split" in fields
-    program = f"""
-import xllamacpp
-params = xllamacpp.CommonParams()
-draft, lookup = params.speculative.draft, params.speculative.ngram_simple
-{", ".join(fields)}
-"""
-    run_python(program, PYTHONPATH=str(LLAMACPP_DIR))
+# -- nng, Hypercorn and pydantic --------------------------------------------------------------------------------------
 
 
 def test_tls_psk():

@@ -39,7 +39,7 @@ install_dependencies() {
         --relocate-prefix $prefix --override-channels --channel conda-forge "python=$version" pip
     site=$prefix/lib/python$version/site-packages
     sh tools/uv.sh pip install --quiet --python .venv/bin/python --target "$root$site" \
-        --only-binary :all: -r pyproject.toml --extra cpu --extra llamacpp --extra serve \
+        --only-binary :all: -r pyproject.toml --extra cpu --extra serve \
         -c requirements/lock.txt -c requirements/llamacpp.txt
     ln -s $prefix/bin/python3 "$site/bin/patchelf" "$root/usr/local/bin/"
     # Compiling under emulation would take many times as long. Few of transformers' models are ever imported.

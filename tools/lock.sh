@@ -16,9 +16,6 @@ compile pyproject.toml --extra cuda --extra multimodal --extra serve --group dev
 compile pyproject.toml --extra cpu --group build --constraints requirements/lock.txt --output-file requirements/chat.txt
 compile pyproject.toml --extra cuda --group build --constraints requirements/lock-cuda.txt \
     --output-file requirements/chat-cuda.txt
-# The llamacpp extra is installed separately and has no dependencies.
-sed -n 's/^llamacpp = \["\(.*\)"\]$/\1/p' pyproject.toml |
-    compile - --output-file requirements/llamacpp.txt
 echo "uv==$(sh tools/uv.sh --version | cut -d ' ' -f 2)" |
     compile - --output-file requirements/uv.txt
 

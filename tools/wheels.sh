@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 resolve() {
     sh tools/uv.sh pip compile --quiet --only-binary :all: --python .venv/bin/python \
         --constraints requirements/lock.txt --constraints requirements/lock-cuda.txt \
-        --constraints requirements/llamacpp.txt --extra multimodal --extra llamacpp --extra serve --group dev \
+        --extra multimodal --extra serve --group dev \
         "$@" pyproject.toml >/dev/null
 }
 

@@ -33,7 +33,7 @@ jobs:
         uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
-      - run: make env llamacpp llama-server
+      - run: make env llama-server
 
       - name: Quick tests
         if: matrix.suite == 'tests'

@@ -83,21 +83,14 @@ def check_engines(facts: NodeFacts, fault: str | None, build: LlamaBuild | None)
     if fault and not facts.engines:
         yield CheckResult("engine", FAILED, fault, backend_install_command())
     else:
-        names = _list_working_engines(facts, build)
+        names = [name for name in facts.engines if reads_model_files(name)]
         yield CheckResult("engine", OK, f"{', '.join(names)} on {', '.join(facts.backends)}")
         if fault:
             yield CheckResult("engine", WARNING, f"only GGUF models run, because {fault}", backend_install_command())
     if build and build.fault:
         yield CheckResult("engine", WARNING, build.fault, llamacpp_install_hint())
-    elif build and build.program:
+    elif build:
         yield CheckResult("engine", OK, f"llamacpp runs {build.program}")
-
-
-def _list_working_engines(facts: NodeFacts, build: LlamaBuild | None) -> list[str]:
-    names = [name for name in facts.engines if reads_model_files(name)]
-    # A build without a program path is the Python wheel. If a program is broken, the wheel can still take its place.
-    is_llamacpp_wheel_broken = build and build.fault and not build.program
-    return [name for name in names if name != "llamacpp"] if is_llamacpp_wheel_broken else names
 
 
 def check_gpus(facts: NodeFacts, nodes: Sequence[NodeFacts], selected_ids: Sequence[str]) -> Iterator[CheckResult]:

@@ -17,10 +17,11 @@ from exo_cli.engine.rpc.handlers.gpu_warnings import list_gpu_warnings
 from exo_cli.engine.system.gpu.idle_gpus import advise
 from exo_cli.engine.system.machine import wsl
 from exo_cli.engine.system.machine.host import read_host_id
-from exo_cli.engine.system.software.llama_server import LlamaBuild
+from exo_cli.engine.system.software.llama_server import choose_build
 from exo_cli.ui import views
 from tests.support.builders import make_card, make_instance, make_node_facts, make_state
 from tests.support.fake_gpus import GIB, FakePc, write_program
+from tests.support.fake_llama_rpc import write_dated_program
 from tests.support.fake_rpc_server import reply_with
 
 RESERVATIONS = (
@@ -165,10 +166,11 @@ def test_doctor_says_why_mlx_fails_although_llamacpp_works():
     assert mlx.detail == "only GGUF models run, because libcuda.so.1 is missing"
 
 
-def test_doctor_does_not_count_a_wheel_that_cannot_load():
-    build = LlamaBuild(None, fault="libcudart.so.12: cannot open shared object file")
-    engines, fault = hardware_checks.check_engines(make_pc(), None, build)
-    assert ("llamacpp" in engines.detail, fault.status, fault.remedy) == (False, "warning", "exo engine install")
+def test_doctor_names_the_remedy_for_a_build_that_is_too_old(tmp_path):
+    build = choose_build(str(write_dated_program(tmp_path, 9222)))
+    _, fault = hardware_checks.check_engines(make_pc(), None, build)
+    assert (fault.status, fault.remedy) == ("warning", "exo engine install")
+    assert "is b9222, which is older than b12651, so exo can only host it" in fault.detail
 
 
 @pytest.mark.parametrize(("mode", "status"), [("nat", "warning"), (None, "warning"), ("mirrored", "ok")])

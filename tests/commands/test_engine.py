@@ -4,6 +4,7 @@ import sys
 import tarfile
 from dataclasses import replace
 from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -15,7 +16,6 @@ from exo_cli.engine.store.llama_builds import InstalledBuilds
 from exo_cli.engine.store.llama_cuda import explain_cuda_mismatch
 from exo_cli.engine.system.gpu.gpus import Gpu
 from exo_cli.engine.system.home.paths import find_paths
-from exo_cli.engine.system.software import llama_server
 from exo_cli.engine.system.software.llama_server import PINNED_RELEASE, LlamaBuild, find_llama_server
 from tests.support.command_lines import add_defaults
 from tests.support.fake_gpus import write_llama_server, write_program
@@ -29,7 +29,7 @@ DEVICES = {"cpu": [], CUDA: [("CUDA0", "RTX 3060", 12288)], "vulkan": [("Vulkan0
 
 @pytest.fixture(autouse=True)
 def wrong_devices(monkeypatch):
-    """Stand in for a PC with an NVIDIA card and the wheel. The self-test fails on the names in the returned set."""
+    """Stand in for a PC with an NVIDIA card and a build. The self-test fails on the names in the returned set."""
     wrong = set()
 
     async def run_trials(names, _environment):
@@ -47,7 +47,7 @@ def wrong_devices(monkeypatch):
     monkeypatch.setattr(installer, "_SYSTEM_LIBRARIES", {})
     monkeypatch.setattr(installer, "_VULKAN_LIBRARIES", {})
     monkeypatch.setattr("platform.libc_ver", lambda: ("glibc", "2.39"))
-    monkeypatch.setattr(llama_server, "_inspect_wheel", lambda: LlamaBuild(None))
+    monkeypatch.setattr(installer, "choose_build", lambda _: LlamaBuild(Path("llama-server")))
     monkeypatch.setattr(llama_releases, "RETRY_POLICY", RetryPolicy(max_attempts=2, initial_backoff_seconds=0))
     return wrong
 
@@ -271,7 +271,7 @@ def test_running_node_keeps_its_build(exo, install, node):
 
 
 def test_configured_program_still_wins(install, monkeypatch):
-    monkeypatch.setenv("EXO_LLAMA_SERVER", "wheel")
+    monkeypatch.setenv("EXO_LLAMA_SERVER", "none")
     assert "exo node restart --llama-server auto" in install().err
     assert find_llama_server() is None
 

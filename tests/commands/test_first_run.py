@@ -11,16 +11,17 @@ from exo_cli.cmdutil.hardware_checks import check_peer_gpus
 from exo_cli.commands import cluster
 from exo_cli.commands.engine import installer
 from exo_cli.commands.engine.first_run import GpuSetup
-from exo_cli.engine.core.errors import BadStateError, ExitCode, FailedError, NotFoundError
+from exo_cli.engine.core.errors import BadStateError, ExitCode, FailedError, InfeasibleError, NotFoundError
 from exo_cli.engine.core.failure_causes import NEEDS_NEWER_LLAMACPP
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
+from exo_cli.engine.core.placement.engines import llamacpp_install_hint
 from exo_cli.engine.core.protocol.instance_json import instance_item
 from exo_cli.engine.core.topology import LlamaRpcFacts
 from exo_cli.engine.rpc.handlers.model_search import ModelSearchHandlers
 from exo_cli.engine.store import llama_releases
 from exo_cli.engine.system.gpu.gpus import Gpu
 from exo_cli.engine.system.home.paths import find_paths
-from exo_cli.engine.system.software.llama_server import PINNED_RELEASE, LlamaBuild
+from exo_cli.engine.system.software.llama_server import PINNED_RELEASE
 from exo_cli.ui.console import Console
 from tests.support.fake_gpus import write_program
 from tests.support.fake_llama_rpc import write_dated_program
@@ -173,7 +174,7 @@ def household(exo, node, home, monkeypatch, tmp_path):
         (GpuSetup, "_restart_node", household.restart),
         (installer.Installer, "install", household.install),
         (installer, "list_gpus", household.list_gpus),
-        (installer, "choose_build", lambda _: LlamaBuild(None)),
+        (installer, "choose_build", lambda _: None),
         (installer, "_can_load", lambda _: True),
         (llama_releases.ReleaseSource, "_read_metadata", household.read_release),
         (Host, "_claim", lambda *_, **__: True),
@@ -260,7 +261,7 @@ def link_installed_build(tag, variant="cuda-12.8"):
     """Make a program that reports `tag` the build that exo has installed."""
     folder = find_paths().llama_builds / f"{tag}-{variant}-01234567"
     folder.mkdir(parents=True)
-    write_dated_program(folder, int(tag[1:]), reported_number=int(tag[1:]))
+    write_dated_program(folder, int(tag[1:]))
     folder.with_name("current").symlink_to(folder)
 
 
@@ -306,6 +307,15 @@ def test_model_that_needs_a_newer_build_is_offered_one(household, monkeypatch, t
     household.follow("no-gpu", [("desk", ["place", "qwen3.5-4b"])], ExitCode.BAD_STATE)
     assert household.builds == builds
     assert ("run the command again" in household.output) == bool(builds)
+
+
+def test_model_that_needs_llama_cpp_is_offered_it(household, monkeypatch):
+    def fail(*_, **__):
+        raise InfeasibleError("no node has the llamacpp engine", llamacpp_install_hint())
+
+    monkeypatch.setattr(StandInNode, "place", fail)
+    household.follow("no-gpu", [("desk", ["place", "qwen3.5-4b", "--engine", "llamacpp"])], ExitCode.INFEASIBLE)
+    assert household.builds == {"desk": "cpu"}
 
 
 def test_missing_library_is_named_and_the_chat_goes_on(household, monkeypatch):

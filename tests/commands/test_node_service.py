@@ -57,7 +57,7 @@ def test_install_print_shows_unit_without_writing(exo, unit_dir):
     )
     assert completed.code == 0, completed
     assert (
-        "exo_cli node start --reset --no-vote --listen=10.0.0.1:7101 --llama-server=wheel --peer=b:7101\n"
+        "exo_cli node start --reset --no-vote --listen=10.0.0.1:7101 --llama-server=none --peer=b:7101\n"
         in completed.out
     )
     assert not unit_dir.exists()
@@ -119,7 +119,6 @@ def test_service_keeps_the_llama_server_and_the_devices_of_this_shell(exo, unit_
     program = write_llama_server(tmp_path / "llama", ("Vulkan0", "llvmpipe", 8000))
     monkeypatch.setenv("PATH", str(program.parent))
     monkeypatch.delenv("EXO_LLAMA_SERVER")
-    monkeypatch.setattr("exo_cli.engine.system.software.llama_server._inspect_wheel", lambda: None)
     unit = exo("node", "service", "install", "--print", "--device", "vulkan0=1GB").out
     assert f"--llama-server={program} --device=vulkan0=1GB\n" in unit
     refusal = exo("node", "service", "install", "--print", "--device", "gpu")

@@ -46,7 +46,7 @@ def test_instance_keeps_its_memory_flags(model):
     state = run_exo_json("replay", V0_9 / "gpu-home", "--at", str(released["index"]))["item"]["state"]
     [instance] = load(state).instances.values()
     settings = plan_settings(instance, instance.shards[0], Path("moe.gguf"), has_gpu=True)
-    arguments = server_arguments(settings, released["arguments"])
+    arguments = server_arguments(settings)
     assert read_memory_flags(arguments) == read_memory_flags(released["arguments"])
 
 

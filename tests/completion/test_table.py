@@ -15,7 +15,7 @@ def installation(tmp_path):
     for package in ("exo_cli", "exo_serve"):
         shutil.copytree(Path(__file__).parents[2] / package, tmp_path / package)
     shutil.rmtree(tmp_path / "exo_cli/completion/__pycache__", ignore_errors=True)
-    for extra in ("starlette", "hypercorn", "mlx", "xllamacpp"):
+    for extra in ("starlette", "hypercorn", "mlx"):
         (tmp_path / f"{extra}.py").write_text("raise ImportError('the table must need no extra')")
     return tmp_path
 

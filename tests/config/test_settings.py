@@ -108,7 +108,7 @@ def test_node_reads_no_relative_path_from_a_config_file(exo, write_config, monke
 
 
 @pytest.mark.parametrize(
-    ("key", "value"), [("node.start.llama-server", "wheel"), ("serve.alias", "gpt=org/model"), ("batch.out", "out.csv")]
+    ("key", "value"), [("node.start.llama-server", "none"), ("serve.alias", "gpt=org/model"), ("batch.out", "out.csv")]
 )
 def test_other_settings_are_stored_as_typed(exo, key, value):
     assert exo("config", "set", key, value).code == 0

@@ -33,7 +33,7 @@ def start_runner(tmp_path_factory):
 
     def spawn(engine, model=model, **instance):
         child = RunnerProcess(cache=directory / "cache", env=BACKEND_ENVS.get(engine, dict)())
-        name = {"scripted": f"scripted:{directory / 'script'}", "llama-server": "llamacpp"}.get(engine, engine)
+        name = {"scripted": f"scripted:{directory / 'script'}"}.get(engine, engine)
         child.make_ready(name, model=model, layers=LAYERS, context=CONTEXT, **instance)
         return child
 
@@ -51,7 +51,7 @@ def shared_runners():
 
 def parametrize_engines(*engines):
     """The quick tier has other tests of MLX, whose cases take longest, and does not install llama-server."""
-    marks = dict.fromkeys(("mlx", "llama-server"), pytest.mark.long)
+    marks = dict.fromkeys(("mlx", "llamacpp"), pytest.mark.long)
     params = [pytest.param(engine, marks=marks.get(engine, ())) for engine in engines]
     return pytest.mark.parametrize("child", params, indirect=True)
 
@@ -418,7 +418,7 @@ def test_loop_in_an_answer_is_truncated_if_tools_are_offered(child, tools, toler
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("child", sample(REAL_ENGINES, "llamacpp", "mlx", rest=pytest.mark.numerics), indirect=True)
+@pytest.mark.parametrize("child", REAL_ENGINES, indirect=True)
 @pytest.mark.parametrize(
     ("messages", "n_tokens"), [(OPEN_ANSWER, 64), (OPEN_REASONING, 32)], ids=["answer", "reasoning"]
 )
@@ -430,7 +430,7 @@ def test_resumed_loop_ends_at_the_same_token(child, messages, n_tokens):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("child", sample(REAL_ENGINES, "llamacpp", "mlx", rest=pytest.mark.numerics), indirect=True)
+@pytest.mark.parametrize("child", REAL_ENGINES, indirect=True)
 def test_constrained_arguments_are_streamed_and_resume(child):
     tool = Tool(name="go", parameters={"properties": {"n": {"const": "x" * 60}}, "required": ["n"]})
     options = {"sampling": {"max_tokens": 150, "temperature": 0}, "tool_choice": "go", "stream_calls": True}
@@ -630,11 +630,10 @@ def test_response_resumes_from_any_point(child, case, monkeypatch):
 
 @pytest.mark.long
 @pytest.mark.model
-@pytest.mark.parametrize("engine", sample(BACKEND_ENVS, "llamacpp", rest=pytest.mark.numerics))
-def test_llamacpp_response_resumes_inside_an_accepted_draft(start_runner, engine):
+def test_llamacpp_response_resumes_inside_an_accepted_draft(start_runner):
     prompt = " The quick brown fox jumps over the lazy dog near the old river bank." * 3 + " The quick"
     params = make_chat_params(prompt, temperature=0, max_tokens=10).model_copy(update={"raw": True})
-    with start_runner(engine, gguf_file(), draft="lookup") as child:
+    with start_runner("llamacpp", gguf_file(), draft="lookup") as child:
         chunks, done = run_attempt(child, ResponseTracker(params, 0))
         assert done.usage.accepted_draft_tokens > 0
         assert [token.n_tokens for chunk in chunks for token in getattr(chunk, "generated", ())] == [

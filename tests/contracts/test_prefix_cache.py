@@ -36,7 +36,7 @@ from tests.support.agent_traffic import (
 )
 
 CONTEXT, SPARE_BYTES = 2304, 1 << 30
-IN_CI = {("mlx", "recurrent"), ("llamacpp", "full"), ("llama-server", "recurrent")}
+IN_CI = {("mlx", "recurrent"), ("llamacpp", "full"), ("llamacpp", "recurrent")}
 CASES = [
     pytest.param(
         (engine, kind),

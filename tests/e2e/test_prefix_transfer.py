@@ -23,7 +23,7 @@ ONLY_Z = [[ord("z"), 100]]
 def homes(new_home):
     desk, laptop = homes = new_home(), new_home()
     for home in homes:
-        home.environment |= BACKEND_ENVS["llama-server"]()
+        home.environment |= BACKEND_ENVS["llamacpp"]()
     share_secret(homes)
     desk.start("--threads", 1, name="desk")
     laptop.start("--threads", 1, name="laptop", peer=desk)

@@ -28,7 +28,7 @@ def create_disks(folder, files):
     _run(sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", home)
     _run("chown", "-R", "1000:1000", home)
     wheel = next(home.glob("*.whl")).name
-    install = f"python3 -m pip install -q --user --no-index '/home/{USER}/{wheel}[cpu,llamacpp,serve]'"
+    install = f"python3 -m pip install -q --user --no-index '/home/{USER}/{wheel}[cpu,serve]'"
     as_user = f'chroot --userspec=1000:1000 "$1" env -i HOME=/home/{USER} PATH=/usr/local/bin'
     script = f'mount --bind "$0" "$1/home" && {as_user} {install}'
     _run("unshare", "--mount", "sh", "-c", script, home.parent, DEBIAN / "root")

@@ -50,7 +50,7 @@ class Desk(Home):
         self.disk.mkdir()
         self.temporary.mkdir()
         self.environment |= {"TMPDIR": str(self.temporary), **(BACKEND_ENVS[engine]() if engine != "mlx" else {})}
-        if engine == "llama-server":
+        if engine == "llamacpp":
             self.link.symlink_to(self.environment["EXO_LLAMA_SERVER"])
             self.environment["EXO_LLAMA_SERVER"] = str(self.link)
 
@@ -64,7 +64,7 @@ class Desk(Home):
         else:
             model = self.weights = Path(shutil.copy(MODELS.gguf("135m", "Q4_K_M"), self.disk / "model.gguf"))
         self.start(*ONE_THREAD, name=HOST)
-        engine = "mlx" if self.engine == "mlx" else "llamacpp"
+        engine = self.engine
         self.exo("place", model, "--engine", engine, "--context", 1024, seconds=RECOVERY_SECONDS).ok()
         [self.model] = [instance["model"] for instance in self.call("instances")["items"]]
         assert "Paris" in self.ask()

@@ -55,10 +55,11 @@ class IsolatedDesk(Desk):
         self.environment |= {"HOME": str(self.path), "XDG_RUNTIME_DIR": str(self.session), "HF_HUB_OFFLINE": "1"}
         self.environment |= {"HF_HUB_CACHE": str(self.disk / "hub"), "EXO_MODELS_DIRS": str(self.disk / "store")}
         self.paths = find_paths(self.environment)
-        if engine == "llama-server":
+        if engine == "llamacpp":
             program = self.link.resolve()
             (root / "v1" / "bin").mkdir(parents=True)
-            (root / "v1" / "lib").symlink_to(program.parents[1] / "lib")
+            for library in program.parent.glob("lib*.so*"):  # It loads its backends from its own folder.
+                (root / "v1" / "bin" / library.name).symlink_to(library)
             if rpc_server := find_rpc_server(program):
                 shutil.copy(rpc_server, root / "v1" / "bin")
             self.link.unlink()
@@ -128,7 +129,7 @@ class Household:
 
     def place(self):
         options = ["--min-nodes", 2] if self._is_split else ["--nodes", HOST] if self.setup.is_pinned else []
-        options += ["--engine", "mlx" if self.engine == "mlx" else "llamacpp", "--context", 1024]
+        options += ["--engine", self.engine, "--context", 1024]
         return self.desk.exo("place", self.name, *options, seconds=RECOVERY_SECONDS)
 
     def _install_model(self, setup: Setup) -> str:

@@ -88,7 +88,7 @@ class Pair:
 
 def gpu_out_of_memory(pair):
     install_small_gpu(pair.second, pair.folder, 4 << 30).write_text(str(20 << 20))
-    model = pair.copy_model("llama-server")
+    model = pair.copy_model("llamacpp")
     pair.start("--device=Vulkan0=2GB")
     pair.place(model)
     return "allocate Vulkan0"
@@ -110,13 +110,13 @@ def nan_in_weights(pair):
 
 
 def model_file_deleted(pair):
-    pair.serve("llama-server").unlink()
+    pair.serve("llamacpp").unlink()
     pair.restart_runner()
     return "was not found"
 
 
 def unknown_pre_tokenizer(pair):
-    model = pair.copy_model("llama-server")
+    model = pair.copy_model("llamacpp")
     model.write_bytes(model.read_bytes().replace(b"\0smollm", b"\0tekko9", 1))
     pair.start()
     pair.place(model)
@@ -124,14 +124,14 @@ def unknown_pre_tokenizer(pair):
 
 
 def no_file_descriptors(pair):
-    pair.serve("llama-server")
+    pair.serve("llamacpp")
     pair.runner.rlimit(psutil.RLIMIT_NOFILE, (3, 3))
     pair.ask()
     return "Too many open files"
 
 
-def segfault_in_wheel(pair):
-    """The wheel shares the runner's stderr, where it may quote a grammar that it rejects."""
+def segfault_after_quoting(pair):
+    """A native library shares the runner's stderr, where it may quote a grammar that it rejects."""
     pair.serve("llamacpp")
     for schema in ({"type": "string", "pattern": f"^(?={PROMPT}$"}, {"const": PROMPT}):
         with suppress(ExoError):
@@ -148,11 +148,11 @@ FAULTS = (
     model_file_deleted,
     unknown_pre_tokenizer,
     no_file_descriptors,
-    segfault_in_wheel,
+    segfault_after_quoting,
 )
 
 
-@pytest.mark.parametrize("fault", sample(FAULTS, segfault_in_wheel, rest=pytest.mark.explore))
+@pytest.mark.parametrize("fault", sample(FAULTS, segfault_after_quoting, rest=pytest.mark.explore))
 def test_report_has_the_evidence_and_nothing_private(fault, tmp_path_factory, cache):
     root = tmp_path_factory.mktemp("r")
     file = root / "report.json"

@@ -98,7 +98,7 @@ FAULTS = {
         # A blocked `accept` already has its descriptor, so one more chat may succeed.
         lambda d: combine(limit(d.server, psutil.RLIMIT_NOFILE, 3), once(d.ask)),
         "stall",
-        engines=("llama-server",),
+        engines=LLAMACPP,
     ),
     "one-oom-kill": Fault(lambda d: run_out_of_memory(d, is_lasting=False), "host_memory"),
     "oom-kills": Fault(lambda d: run_out_of_memory(d, is_lasting=True), "host_memory", "out of memory"),
@@ -132,20 +132,20 @@ FAULTS = {
         lambda d: combine(disk_faults.unmount_disk(d.disk), kill(d)), "file_missing", "model.* was not found"
     ),
     "program-removed-and-kill": Fault(
-        lambda d: combine(damage(d, d.link, Path.unlink), kill(d)), "installation", "llama-server", ("llama-server",)
+        lambda d: combine(damage(d, d.link, Path.unlink), kill(d)), "installation", "llama-server", LLAMACPP
     ),
 }
 SLOW_CASES = {
-    ("cleaner-and-kill", "llama-server"),
+    ("cleaner-and-kill", "llamacpp"),
     ("server-crashed", "llamacpp"),
-    ("server-stopped", "llama-server"),
+    ("server-stopped", "llamacpp"),
     ("nan-in-memory", "mlx"),
     ("no-file-descriptors", "llamacpp"),
     ("oom-kills", "mlx"),
     ("file-replaced-by-another-model", "llamacpp"),
-    ("file-unreadable-and-kill", "llama-server"),
-    ("disk-unplugged-and-kill", "llama-server"),
-    ("program-removed-and-kill", "llama-server"),
+    ("file-unreadable-and-kill", "llamacpp"),
+    ("disk-unplugged-and-kill", "llamacpp"),
+    ("program-removed-and-kill", "llamacpp"),
 }
 CASES = [
     pytest.param(name, engine, marks=() if (name, engine) in SLOW_CASES else pytest.mark.explore)

@@ -25,7 +25,6 @@ import pytest
 
 from tests.e2e import disk_faults, host_faults
 from tests.e2e.cluster import filter_alive, wait_until
-from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
 from tests.engine.inference.smollm import QUESTION
 from tests.faults.desk import ENGINES, HOST, damage, empty, kill
 from tests.faults.diagnosis import DIAGNOSIS_SECONDS, RECOVERY_SECONDS, combine, list_incidents, paste
@@ -192,13 +191,10 @@ def require_missing_library(program: Path) -> None:
 
 
 def break_engine(home: Household) -> AbstractContextManager:
-    if home.engine == "llama-server":
+    if home.engine == "llamacpp":
         return combine(damage(home.desk, home.desk.link.resolve(), require_missing_library), kill(home.desk))
-    folder, pattern = {
-        "mlx": (Path(find_spec("mlx").submodule_search_locations[0], "lib"), "libmlx.so"),
-        "llamacpp": (LLAMACPP_DIR / "xllamacpp", "xllamacpp.*.so"),
-    }[home.engine]
-    return combine(hide(home.desk, folder, pattern), kill(home.desk))
+    folder = Path(find_spec("mlx").submodule_search_locations[0], "lib")
+    return combine(hide(home.desk, folder, "libmlx.so"), kill(home.desk))
 
 
 @contextmanager
@@ -232,7 +228,7 @@ def hang_driver(home: Household) -> Iterator[None]:
     before = {thread.id: thread.user_time for thread in server.threads()}
     with mid_answer(home), host_faults.frozen([]) as cgroup:
         used = {thread.id: thread.user_time - before.get(thread.id, 0) for thread in server.threads()}
-        if home.engine == "llama-server":
+        if home.engine == "llamacpp":
             server.suspend()
         else:
             for thread_id in (each for each in used if used[each] >= max(used.values()) / 3):
@@ -265,7 +261,7 @@ def slow_down_disk(home: Household) -> Iterator[None]:
 @contextmanager
 def upgrade_program(home: Household) -> Iterator[None]:
     desk = home.desk
-    if home.engine != "llama-server":
+    if home.engine != "llamacpp":
         with hide(desk, Path(sys.executable).parent, "python"), kill(desk):
             yield
         return
@@ -392,7 +388,7 @@ class Fault:
 
 
 FAULTS = {
-    "engine-broken": Fault(break_engine, "libmlx|xllamacpp|libllama", remedy="install"),
+    "engine-broken": Fault(break_engine, "libmlx|libllama", remedy="install"),
     "files-left-by-sudo": Fault(
         lambda h: combine(give_away(h.desk.paths.cache, h.desk.paths.runner_logs, mode="go-w"), kill(h.desk)),
         "/exo/.*Permission denied",
@@ -425,9 +421,9 @@ FAULTS = {
 }
 SLOW_CASES = {
     ("disk-crawls", "llamacpp"),
-    ("data-disk-full", "llama-server"),
-    ("processor-taken", "llama-server"),
-    ("earlyoom", "llama-server"),
+    ("data-disk-full", "llamacpp"),
+    ("processor-taken", "llamacpp"),
+    ("earlyoom", "llamacpp"),
 }
 
 

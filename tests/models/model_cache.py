@@ -85,7 +85,7 @@ class ModelCache:
             return {tensor.name: tensor for tensor in GGUFReader(Path(folder, "part-00002-of-00002.gguf")).tensors}
 
     def program(self, name):
-        """Return a llama.cpp program that `make llama-server` installed, or else the one on PATH."""
+        """Return a llama.cpp program that `make llama-server` has built."""
         return require_program(name)
 
 

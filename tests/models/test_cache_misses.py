@@ -13,7 +13,6 @@ from tests.e2e.cluster import PROGRAM, wait_until
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS
 from tests.models.gguf_writer import write_f16_gguf
 from tests.models.nodes import Node
-from tests.support.tiers import sample
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -109,7 +108,7 @@ def evict(client):
     client.follow(chat, ("evicted", None))
 
 
-@pytest.mark.parametrize("backend", sample(["mlx", *BACKEND_ENVS], "mlx", "llamacpp", rest=pytest.mark.numerics))
+@pytest.mark.parametrize("backend", ["mlx", "llamacpp"])
 def test_replay_names_every_injected_cause(backend, models, tmp_path):
     engine, env = ("mlx", {}) if backend == "mlx" else ("llamacpp", BACKEND_ENVS[backend]())
     place = ("place", models[engine], "--engine", engine, "--context", CONTEXT_TOKENS, "--timeout", "30m")

@@ -9,7 +9,7 @@ import pytest
 from huggingface_hub import snapshot_download
 
 from tests.e2e.cluster import PROGRAM
-from tests.engine.inference.llamacpp_env import BACKEND_ENVS
+from tests.engine.inference.llamacpp_env import require_llama_server_env
 from tests.models.embedding_reference import EMBEDDER, QUERY, RERANKER, TEXTS, load_reference
 from tests.models.gguf_writer import write_bert_gguf
 from tests.models.nodes import Node, track_peak_memory
@@ -30,9 +30,9 @@ def files(model_cache, tmp_path_factory):
     return folder
 
 
-@pytest.fixture(scope="module", params=["llamacpp", pytest.param("llama-server", marks=pytest.mark.slow)])
-def node(request, tmp_path_factory):
-    with Node(PROGRAM, tmp_path_factory.mktemp("node"), BACKEND_ENVS[request.param]()) as node:
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with Node(PROGRAM, tmp_path_factory.mktemp("node"), require_llama_server_env()) as node:
         yield node
 
 

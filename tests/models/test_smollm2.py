@@ -210,9 +210,9 @@ def test_peak_memory_is_within_reservation(run):
 
 def test_runner_uses_tuned_cpu_path(case, run):
     """Without OpenBLAS and the JIT kernels, the mlx engine still answers correctly but is many times slower."""
-    if not is_linux_cpu(run.backends):
-        pytest.skip("the tuned CPU path is for Linux nodes without a GPU")
-    required = {"mlx": ["libopenblas", "libllvmlite"], "llamacpp": ["xllamacpp"]}[case.engine]
+    if case.engine != "mlx" or not is_linux_cpu(run.backends):
+        pytest.skip("the tuned CPU path is for MLX on Linux nodes without a GPU")
+    required = ["libopenblas", "libllvmlite"]
     for libraries in run.libraries:
         assert [prefix for prefix in required if not any(name.startswith(prefix) for name in libraries)] == []
 

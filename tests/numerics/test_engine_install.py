@@ -22,7 +22,7 @@ from tests.e2e.llama_nodes import find_server
 from tests.e2e.namespaces import create_lan, enter_namespace
 from tests.e2e.rpc_splits import boot, read_instance
 from tests.engine.inference.llamacpp_env import (
-    CONDA_PREFIX,
+    BUILT_PREFIX,
     find_program,
     require_lavapipe_env,
     require_llamacpp_env,
@@ -83,7 +83,7 @@ def add_lavapipe(machine):
     machine.environment |= require_lavapipe_env() | {"GGML_VK_VISIBLE_DEVICES": "0"}
     del machine.environment["EXO_LLAMA_SERVER"]
     (libraries := machine.path / "system-libraries").mkdir()
-    (libraries / "libvulkan.so.1").symlink_to(CONDA_PREFIX / "lib/libvulkan.so.1")
+    (libraries / "libvulkan.so.1").symlink_to(BUILT_PREFIX / "lib/libvulkan.so.1")
     machine.environment["LD_LIBRARY_PATH"] = str(libraries)
 
 
@@ -235,7 +235,7 @@ def pc(tmp_path):
     """A machine with lavapipe, a mirror, and conda-forge's build in `build`."""
     with create_lan(tmp_path, "pc") as (pc,), serve_on(pc) as mirror:
         add_lavapipe(pc)
-        pc.mirror, pc.build = mirror, copy_build(CONDA_PREFIX / "bin/llama-server", tmp_path / "build")
+        pc.mirror, pc.build = mirror, copy_build(BUILT_PREFIX / "bin/llama-server", tmp_path / "build")
         yield pc
 
 

@@ -15,7 +15,7 @@ from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.core.models.gguf_names import DERIVED_ARCHITECTURES
 from exo_cli.engine.core.models.gguf_vocabulary import PRE_TOKENIZERS
 from exo_cli.engine.store.inventory import read_gguf
-from tests.engine.inference.llamacpp_env import require_llama_source, require_llamacpp_env, require_program
+from tests.engine.inference.llamacpp_env import require_llama_source, require_program
 from tests.models.nodes import Node, track_peak_memory
 from tests.numerics.vocabularies import REAL_VOCABULARIES, build_tokenizer
 from tests.oracle import gguf_cases, llama_cpp_tokenizer
@@ -79,13 +79,11 @@ def test_two_nodes_match_transformers(tmp_path, home, name, strategy):
 
 
 # llama.cpp gives EXAONE 4 its sliding windows only at 64 layers, and ignores the YaRN betas of the Qwen2 case.
-# For Mellum, b12651 agrees with transformers, but the wheel does not.
 @pytest.mark.parametrize(
-    "name", [entry.case for entry in DERIVED_ARCHITECTURES if entry.case not in ("exaone4_sliding", "mellum", "qwen2")]
+    "name", [entry.case for entry in DERIVED_ARCHITECTURES if entry.case not in ("exaone4_sliding", "qwen2")]
 )
-def test_case_has_the_settings_that_llama_cpp_has_built_in(tmp_path, monkeypatch, name):
+def test_case_has_the_settings_that_llama_cpp_has_built_in(tmp_path, name):
     """A derived mapping takes what a file omits from its case, which must therefore agree with llama.cpp too."""
-    monkeypatch.syspath_prepend(require_llamacpp_env()["PYTHONPATH"])
     file, expected = gguf_cases.write_gguf(tmp_path, name), dict(gguf_cases.load_expected(name)["top_logprobs"][0])
     prompt = build_tokenizer(file).encode(gguf_cases.PROMPT, add_special_tokens=False).ids
     # The server reports nothing for a token that is only part of a character.
@@ -111,8 +109,7 @@ def test_phi3_absorbs_whitespace_after_control_tokens_like_llama_cpp():
 
 
 @pytest.mark.parametrize("name", PRE_TOKENIZERS)
-def test_pre_tokenizer_matches_llama_cpp(tmp_path, monkeypatch, name):
-    monkeypatch.syspath_prepend(require_llamacpp_env()["PYTHONPATH"])
+def test_pre_tokenizer_matches_llama_cpp(tmp_path, name):
     vocabulary = llama_cpp_tokenizer.read_vocabulary(gguf_cases.write_gguf(tmp_path, "qwen2"))
     vocabulary["tokenizer.ggml.pre"] = name, gguf.GGUFValueType.STRING
     vocabulary.pop("tokenizer.ggml.add_bos_token", None)

@@ -9,7 +9,7 @@ from tests.e2e.cluster import filter_by_argument, wait_until
 from tests.e2e.host_faults import memory_limit
 from tests.e2e.llama_nodes import LOAD_SECONDS, MAX_LOGPROB_ERROR, measure_logprob_error
 from tests.engine.inference.llamacpp.random_gguf import write_model, write_table_model
-from tests.engine.inference.llamacpp_env import BACKEND_ENVS, CONDA_PREFIX, require_rpc_env
+from tests.engine.inference.llamacpp_env import BACKEND_ENVS, BUILT_PREFIX, require_rpc_env
 from tests.models.nodes import peak_rss_bytes
 from tests.support.fake_hub import FakeHub, serve_hub
 from tests.support.machines import GIB, MIB
@@ -47,7 +47,7 @@ def test_table_larger_than_the_cgroup_stays_on_disk(new_home, tmp_path, backend)
 def test_looped_model_runs_once_llama_cpp_is_upgraded(new_home, tmp_path):
     model = write_model(tmp_path / "loop.gguf", is_ascii=True, architecture="nanbeige", keys={"num_loops": 3})
     home = new_home()
-    home.environment |= require_rpc_env() | {"EXO_LLAMA_SERVER": str(CONDA_PREFIX / "bin/llama-server")}
+    home.environment |= require_rpc_env() | {"EXO_LLAMA_SERVER": str(BUILT_PREFIX / "bin/llama-server")}
     home.start("--threads", 1)
     assert "--release latest" in home.exo("place", model, "--engine", "llamacpp", seconds=LOAD_SECONDS).err
     home.stop()

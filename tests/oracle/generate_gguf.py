@@ -1,7 +1,7 @@
 """Write the cases in tests/data/gguf. Imports nothing of exo.
 
 Run `python -m tests.oracle.generate_gguf LLAMA_CPP_SOURCE [CASE...]` with torch, transformers, sentencepiece,
-protobuf and xllamacpp installed.
+protobuf installed, and `make llama-server`.
 """
 
 import copy

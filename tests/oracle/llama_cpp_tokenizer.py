@@ -1,11 +1,16 @@
-"""Tokenize with llama.cpp. Its bindings load only whole models, so a vocabulary is first put into an empty one."""
+"""Tokenize with llama.cpp. Its server loads only whole models, so a vocabulary is first put into an empty one."""
 
+import subprocess
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 import gguf
 import httpx2
 import numpy as np
+
+from tests.e2e.cluster import wait_until
+from tests.engine.inference.llamacpp_env import require_program
 
 _WIDTH = 32
 
@@ -49,16 +54,23 @@ def tokenize(vocabulary, text, *, add_special):
 
 def post(file, route, request):
     """Return the answer of llama.cpp's server for the model in `file` to one request."""
-    import xllamacpp
-
     with tempfile.TemporaryDirectory() as folder:
-        params, socket = xllamacpp.CommonParams(), f"{folder}/s.sock"
-        params.model.path = str(file)
-        params.n_ctx, params.n_parallel, params.cpuparams_batch.n_threads = 256, 1, 1
-        params.hostnames, params.verbosity, params.n_threads_http, params.cpuparams.n_threads = [socket], 1, 1, 1
-        params.fit_params = params.warmup = params.ui = False
-        _server = xllamacpp.Server(params)
-        with httpx2.Client(
-            transport=httpx2.HTTPTransport(uds=socket), base_url="http://localhost", timeout=60
-        ) as client:
-            return client.post(route, json=request).json()
+        socket = f"{folder}/s.sock"
+        options = (
+            "--ctx-size 256 --parallel 1 --threads 1 --device none --fit off --no-warmup --no-ui --log-verbosity 1"
+        )
+        command = [require_program("llama-server"), "--model", file, "--host", socket, *options.split()]
+        client = httpx2.Client(transport=httpx2.HTTPTransport(uds=socket), base_url="http://localhost", timeout=60)
+
+        def is_ready():
+            assert server.poll() is None, "llama-server has exited"
+            with suppress(httpx2.TransportError):
+                return client.get("/health").is_success
+            return False
+
+        with client, subprocess.Popen(command) as server:
+            try:
+                wait_until(is_ready, "llama-server")
+                return client.post(route, json=request).json()
+            finally:
+                server.kill()

@@ -129,7 +129,7 @@ class _HandlerHost:
         self._node, self._world, self._ids = node, node.world, count()
         self.node_id, self.name, self.address, self.now = node.name, node.name, node.address, node.now
         self.store, self.requests = _Store(), _DataPlane(node)
-        self.options = NodeOptions(llama_server="wheel")
+        self.options = NodeOptions(llama_server="none")
         self.secret, self.has_cluster_secret = Secret(bytes(32)), True
         self.temporary, self.log_write_error = None, ""
         self.replica, self.routing_table = node.replica, node.routing_table

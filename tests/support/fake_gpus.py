@@ -35,11 +35,12 @@ def write_program(file, text):
     return file
 
 
-def write_llama_server(folder, *devices, options="--direct-io"):
+def write_llama_server(folder, *devices, build=13520):
     """Write a `llama-server` that lists `devices`, given as (name, description, MiB), and counts its runs."""
     lines = [f"  {name}: {description} ({mib} MiB, {max(0, mib - 100)} MiB free)" for name, description, mib in devices]
     listing = shlex.quote("\n".join(["Available devices:", *lines]))
-    script = f'#!/bin/sh\n[ "$1" != --help ] || {{ echo "{options}"; exit; }}\necho run >> "$0.calls"\necho {listing}\n'
+    version = f'[ "$1" != --version ] || {{ echo "version: 1.0.0 (build {build}, commit f5e6915)"; exit; }}'
+    script = f'#!/bin/sh\n{version}\necho run >> "$0.calls"\necho {listing}\n'
     return write_program(folder / "llama-server", script)
 
 

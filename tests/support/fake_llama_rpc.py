@@ -59,7 +59,7 @@ class RpcConnection:
         return self.call(GET_TENSOR, tensor + _PAIR.pack(0, size))
 
 
-def write_build(folder, llama_server="/bin/false", version="version: 9222 (3c585b3)"):
+def write_build(folder, llama_server="/bin/false", version="version: 1.2.0 (build 13520, commit 3c585b3)"):
     """Write both programs into a folder, and return the path of its llama-server."""
     folder.mkdir(parents=True, exist_ok=True)
     script = shlex.join([sys.executable, "-I", "-S", __file__])
@@ -75,15 +75,10 @@ def write_build(folder, llama_server="/bin/false", version="version: 9222 (3c585
     return folder / "llama-server"
 
 
-def write_dated_program(folder, build, reported_number):
-    """Write a llama-server that only prints a version, and a help with some of the options that `build` has."""
-    options = {"--direct-io": 7880, "--mmproj-device": 10541, "--moe-cache-mib": 11480}
-    options |= {"--service-sock": 13177, "--moe-cache-fit": 13435}
-    help_text = " ".join(option for option, first_build in options.items() if first_build <= build)
+def write_dated_program(folder, build):
+    """Write a llama-server that only prints a version."""
     program = folder / "llama-server"
-    program.write_text(
-        f'#!/bin/sh\n[ "$1" = --help ] && echo {help_text} || echo "version: {reported_number} (f5e6915)"\n'
-    )
+    program.write_text(f'#!/bin/sh\necho "version: 1.0.0 (build {build}, commit f5e6915)"\n')
     program.chmod(0o755)
     return program
 

@@ -81,7 +81,7 @@ class StandInNode:
     def __init__(self, state, *, stored_ids=()):
         self.state, self.node_id, self.records = state, state.master, []
         self.store = CatalogStore(stored_ids)
-        self.options = NodeOptions(llama_server="wheel")  # The default would add a notice about this machine's CPU.
+        self.options = NodeOptions()
         self.secret, self.has_cluster_secret = object(), True
         facts = state.nodes[self.node_id].facts
         self.name, self.address = facts.name, facts.addresses[0]

@@ -73,7 +73,7 @@ def rollback(ctx: typer.Context) -> None:
         if builds.current is None and builds.previous is None:
             raise NotFoundError("exo has installed no llama.cpp build", "exo engine install")
         builds.activate(builds.previous)
-        host.console.success(f"llama.cpp is now {builds.current or 'the wheel or the one on PATH, if any'}")
+        host.console.success(f"llama.cpp is now {builds.current or 'the one on PATH, if any'}")
     _suggest_restart(host)
 
 

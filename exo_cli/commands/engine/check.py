@@ -44,7 +44,7 @@ def _test_devices(folder: Path, backend: str, options: NodeOptions) -> list[str]
     if backend != "cpu" and not build.devices:
         raise FailedError(_explain_missing_gpu(folder, backend))
 
-    inventory = discover_devices(replace(options, llama_server=build.setting, client=False))
+    inventory = discover_devices(replace(options, llama_server=str(build.program), client=False))
     if backend != "cpu" and not options.devices:  # A user who chose the devices may leave a GPU out on purpose.
         _check_keeps_discrete_gpu(inventory, options)
 

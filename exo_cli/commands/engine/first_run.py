@@ -17,9 +17,9 @@ from exo_cli.engine.system.software.llama_server import (
     PINNED_RELEASE,
     find_installed_program,
     find_llama_server,
+    read_version,
     resolve_setting,
 )
-from exo_cli.engine.system.software.llama_version import bound_build_number
 
 _FOUNDING_SECONDS = 5.0
 
@@ -52,12 +52,12 @@ class GpuSetup:
         return self._was_stopped
 
     def offer_newer_build(self) -> None:
-        """After llama.cpp was too old for a model, offer the pinned release if this machine may have an older build."""
+        """After a model needed llama.cpp or a newer one, offer the pinned release unless this machine has it."""
         options = load_start_options(self._host)
         if options.client or not self._can_offer_build():
             return
-        program = find_llama_server()  # The wheel, for which this is None, is older.
-        if program is not None and not self._is_older(bound_build_number(program).start):
+        program = find_llama_server()
+        if program is not None and not self._is_older(read_version(program).number or 0):
             return
         if self._ask_to_install() and self._try_upgrade():
             self._console.hint(Hint.advice("run the command again"))

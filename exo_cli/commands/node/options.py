@@ -107,7 +107,7 @@ LlamaServerOption = Annotated[
     str | None,
     typer.Option(
         metavar="PROGRAM", envvar="EXO_LLAMA_SERVER", show_envvar=False, show_default="auto",
-        help="The llama-server or llama that runs GGUF models, or wheel. auto prefers that of exo engine install.",
+        help="The llama-server or llama that runs GGUF models, or none. auto prefers that of exo engine install.",
     ),
 ]  # fmt: skip
 TrustOption = Annotated[
@@ -295,11 +295,12 @@ def adjust_hints(command: str, *, has_remembered: bool) -> Iterator[None]:
 
 def _resolve_llama_server(setting: str | None) -> str | None:
     """Make a --llama-server path absolute, as a service has another PATH and working directory. Raises UsageError."""
-    from exo_cli.engine.system.software.llama_server import AUTO, WHEEL, locate_program
+    from exo_cli.engine.system.software.llama_server import AUTO, NONE, locate_program, resolve_setting
 
     if not setting:
         return None
-    if setting in (AUTO, WHEEL):
+    setting = resolve_setting(setting)
+    if setting in (AUTO, NONE):
         return setting
     return make_absolute(str(locate_program(setting)))
 

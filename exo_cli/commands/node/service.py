@@ -132,6 +132,6 @@ def _with_llama_server_path(options: NodeOptions) -> NodeOptions:
     if find_installed_program():  # A build from `exo engine install` needs no PATH, and pinning would miss upgrades.
         return options
     build = choose_build(options.llama_server)
-    if build and build.program and not build.fault:
-        return replace(options, llama_server=build.setting)
+    if build and not build.fault:
+        return replace(options, llama_server=str(build.program))
     return options

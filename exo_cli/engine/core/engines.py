@@ -25,6 +25,7 @@ class EngineProfile(EngineDescriptor):
         architectures: Which of exo's records say what models it implements, and what those cost.
         capabilities: The kinds of request that the engine serves, given a suitable model.
         extra: The package extra that installs an optional engine.
+        needs_download: Whether `exo engine install` installs it instead.
         is_optional: Whether the engine runs only on nodes that report it.
         is_default: Whether it wins a tie with another engine, and goes without saying.
         transports: How the ranks of a split can exchange activations.
@@ -46,6 +47,7 @@ class EngineProfile(EngineDescriptor):
     architectures: Literal["decoder", "embedding", "diffusion"] | None = None
     capabilities: tuple[Capability, ...] = TEXT_ONLY
     extra: str | None = None
+    needs_download: bool = False
     is_optional: bool = True
     is_default: bool = False
     transports: tuple[Transport, ...] = ("tcp",)
@@ -142,7 +144,7 @@ ENGINES: dict[str, EngineProfile] = {
         memory="offload",
         runner_bytes=62 << 20,
         capabilities=("completion", "vision", "embedding", "rerank"),
-        extra="llamacpp",
+        needs_download=True,
         transports=("tls", "tcp"),
         renders_own_prompts=False,
         has_prefix_cache=True,

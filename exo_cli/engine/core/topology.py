@@ -125,7 +125,7 @@ class NodeFacts(FrozenModel):
         limits_logits: Whether its llama.cpp allocates logits for sampled positions, and not for a whole batch.
         caches_experts_in_graph: Whether its llama.cpp runs the expert cache inside the graph, and also caches experts
             in its prefill buffers.
-        max_llama_build: The highest build number that its llama.cpp may have. Absent before format 11.
+        max_llama_build: The number of its llama.cpp's build, if that reports one. Absent before format 11.
         threads: The CPU threads of a runner that is alone. Null before protocol 6.
         servers: The servers that it can host.
     """

@@ -29,7 +29,7 @@ from exo_cli.engine.core.rdma import DeviceMatrix
 from exo_cli.engine.core.tasks import GenerationParams
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.system.software.engine_plugins import discover_engine_plugins, is_disabled
-from exo_cli.engine.system.software.llama_server import locate_program
+from exo_cli.engine.system.software.llama_server import find_llama_server
 
 Cancelled = Callable[[], bool]
 Progress = Callable[[int, int], None]
@@ -356,7 +356,7 @@ ENGINES: Mapping[str, tuple[str, str]] = {
     "mlx-embedding": ("exo_cli.engine.inference.mlx.embedding.engine", "EmbeddingEngine"),
     "scripted": ("exo_cli.engine.inference.scripted", "ScriptedEngine"),
 }
-_OPTIONAL_DEPENDENCIES = {"mlx-diffusion": "mlx_vlm", "mlx-embedding": "mlx_vlm", "llamacpp": "xllamacpp"}
+_OPTIONAL_DEPENDENCIES = {"mlx-diffusion": "mlx_vlm", "mlx-embedding": "mlx_vlm"}
 """The module each engine needs from an optional extra."""
 
 
@@ -368,10 +368,9 @@ def available_engines() -> list[str]:
 
 
 def _is_installed(name: str) -> bool:
-    """Return whether a built-in engine is installed. llama.cpp needs either its wheel or a llama-server program."""
-    if name not in _OPTIONAL_DEPENDENCIES or find_spec(_OPTIONAL_DEPENDENCIES[name]):
-        return True
-    return name == "llamacpp" and bool(locate_program())
+    if name == "llamacpp":
+        return find_llama_server() is not None
+    return name not in _OPTIONAL_DEPENDENCIES or find_spec(_OPTIONAL_DEPENDENCIES[name]) is not None
 
 
 def import_engine(name: str) -> None:

@@ -166,11 +166,6 @@ PATCHES = {
         ".runner.blas",
         "Renames OpenBLAS's symbols and preloads it, because MLX links a reference BLAS that is ten times slower.",
     ),
-    "wheel_parameters": Patch(
-        "xllamacpp",
-        ".inference.llamacpp.wheel",
-        "Sets the fields of llama.cpp's internal parameter structure, which its releases rename and remove.",
-    ),
     "tls_psk": Patch("pynng", ".net.nng_patches", "Sets a pre-shared key and a TLS version, which pynng cannot."),
     "endpoint_references": Patch(
         "pynng",

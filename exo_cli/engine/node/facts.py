@@ -33,7 +33,7 @@ from exo_cli.engine.system.machine.memory_monitor import MemoryMonitor, RunnerPr
 from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.software.build import running_package
 from exo_cli.engine.system.software.llama_rpc import probe_rpc
-from exo_cli.engine.system.software.llama_version import caches_experts_in_graph, find_max_build, limits_logits
+from exo_cli.engine.system.software.llama_server import read_version
 
 FACTS_REFRESH_SECONDS = 10.0
 INTERFACE_POLL_SECONDS = 1.0
@@ -50,11 +50,10 @@ class FactsProbe:
         """Discover the devices, and confine all later subprocesses to them. Raises UsageError."""
         inventory = discover_devices(options)
         if inventory.build and inventory.build.fault:
-            _LOG.warning("this llama.cpp build is not used: %s", inventory.build.fault)
+            _LOG.warning("this llama.cpp build is not used: %s; run exo engine install", inventory.build.fault)
         os.environ.update(inventory.environment)
         self._monitor = MemoryMonitor(inventory)
-        self._llama_build = inventory.build if inventory.build and not inventory.build.fault else None
-        self._llama_server = self._llama_build.program if self._llama_build else None
+        self._llama_server = inventory.build.program if inventory.build and not inventory.build.fault else None
         self._name = name
         self._options = options
         self._paths = paths
@@ -96,10 +95,10 @@ class FactsProbe:
             updates["free_disk_bytes"] = await trio.to_thread.run_sync(free_download_bytes, locations)
         probe_llama_rpc = partial(probe_rpc, self._llama_server, trusts_local_users=self._options.trust_local_users)
         updates["llama_rpc"] = await trio.to_thread.run_sync(probe_llama_rpc)
-        updates["limits_logits"] = await trio.to_thread.run_sync(limits_logits, self._llama_build)
-        updates["caches_experts_in_graph"] = await trio.to_thread.run_sync(caches_experts_in_graph, self._llama_build)
-        if self._llama_build:
-            updates["max_llama_build"] = await trio.to_thread.run_sync(find_max_build, self._llama_server)
+        if self._llama_server:
+            version = await trio.to_thread.run_sync(read_version, self._llama_server)
+            updates["limits_logits"] = True
+            updates |= {"caches_experts_in_graph": version.caches_experts_in_graph, "max_llama_build": version.number}
         updates |= {"is_restarting": self.is_restarting, "is_on_demand": self.is_on_demand}
         updates |= {"is_stopping": self._stopping.is_set(), "build": running_package().build}
         return self.speed_probe.add_speeds(facts.model_copy(update=updates))

@@ -59,7 +59,7 @@ class SpeedProbe:
         self._paths = paths
         self._file = paths.cache / "speed.json"
         self._cpu_dtype = cpu_dtype or "auto"
-        self._llama_build = f"{llama_server} {file_stamp(llama_server)}" if llama_server else "wheel"
+        self._llama_build = f"{llama_server} {file_stamp(llama_server)}" if llama_server else "none"
         self._failures = dict[str, str]()
         self.is_running = False
         self._may_save = True

@@ -45,8 +45,7 @@ from exo_cli.engine.system.software.engine_plugins import (
     discover_plugin_capabilities,
     is_disabled,
 )
-from exo_cli.engine.system.software.llama_server import file_stamp, locate_program
-from exo_cli.engine.system.software.llama_version import read_build
+from exo_cli.engine.system.software.llama_server import find_llama_server, locate_program, read_version
 from exo_cli.engine.system.software.model_libraries import find_implementation, list_model_types
 from exo_cli.engine.system.software.plugin_descriptors import describe_engines
 
@@ -63,7 +62,6 @@ _DISTRIBUTIONS = (
     "mlx-lm",
     "mlx-vlm",
     "exo-cli",
-    "xllamacpp",
     "llvmlite",
 )
 
@@ -263,8 +261,8 @@ def probe_backends(cache: Path | None = None) -> Backends:
     """Probe the available backends once per process, persisting a successful result in the `cache` directory."""
     fingerprint = install_fingerprint()
     with suppress(UsageError):  # If the configured llama-server is missing, the runners that need it report that.
-        if not find_spec("xllamacpp") and locate_program():
-            fingerprint += " llama-server"  # Without the wheel, that program decides whether llama.cpp is available.
+        if find_llama_server():
+            fingerprint += " llama-server"  # It decides whether llama.cpp is available.
     return _probe_backends_cached(cache, fingerprint)
 
 
@@ -322,8 +320,7 @@ def describe_installation() -> list[str]:
     parts = [*install_fingerprint().split(), f"os={platform.platform()}"]
     with suppress(UsageError, OSError):  # The doctor and the runners report a missing program.
         if program := locate_program():
-            build, _commit = read_build(program, file_stamp(program))
-            parts.append(f"llama-server={build}")
+            parts.append(f"llama-server={read_version(program).name}")
     return parts
 
 

@@ -98,7 +98,7 @@ class NodeOptions:
         max_memory_bytes: the most memory that placements may reserve on this node (None: whatever is free).
         devices: the values of `--device` (empty: all GPUs).
         client: whether the node only sends requests: it holds no shards, does not vote and does not lead others.
-        llama_server: the `llama-server` program, `wheel` or `auto` (None: `EXO_LLAMA_SERVER`, else `auto`).
+        llama_server: the `llama-server` program, `none` or `auto` (None: `EXO_LLAMA_SERVER`, else `auto`).
         threads: the CPU threads that busy runners share (None: one per physical performance core).
         trust_local_users: let llama.cpp's RPC ports be on the machine's loopback, if they cannot be hidden.
         serve: the HTTP server's `[SCHEME://][HOST:]PORT`, or `off`.

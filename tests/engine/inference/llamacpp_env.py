@@ -1,37 +1,24 @@
-"""Locate the llama.cpp bindings and programs, which `make llamacpp llama-server` installs outside site-packages."""
+"""Locate llama.cpp's programs: those that `make llama-server` builds, or the build that LLAMACPP_PREFIX names."""
 
 import os
 import shlex
 import shutil
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
-from exo_cli.engine.system.software.llama_server import find_rpc_server
-from exo_cli.engine.system.software.llama_version import bound_build_number
+from exo_cli.engine.system.software.llama_server import find_rpc_server, read_version
 from tests.support.system_requirements import skip_for_lack_of
 
-LLAMACPP_DIR = Path(__file__).parents[3] / ".venv" / "llamacpp"
-CONDA_PREFIX = Path(__file__).parents[3] / "build" / "llama.cpp"
-
-
-def _get_programs_prefix():
-    return Path(os.environ.get("LLAMACPP_PREFIX") or CONDA_PREFIX)
-
-
-def require_llamacpp_env():
-    """Return environment variables that select the bindings, or skip the test if they are missing."""
-    if not LLAMACPP_DIR.is_dir() and not find_spec("xllamacpp"):
-        skip_for_lack_of("make llamacpp")
-    return {"PYTHONPATH": str(LLAMACPP_DIR), "EXO_LLAMA_SERVER": "wheel"}
+BUILT_PREFIX = Path(__file__).parents[3] / "build" / "llama.cpp"
 
 
 def find_program(name):
-    """Return a llama.cpp program from conda-forge's build, or else from PATH, or None."""
-    found = shutil.which(_get_programs_prefix() / "bin" / name) or shutil.which(name)
-    return found and Path(found)
+    """Return a llama.cpp program from LLAMACPP_PREFIX, or else from the project's build, or None."""
+    prefixes = filter(None, (os.environ.get("LLAMACPP_PREFIX"), BUILT_PREFIX))
+    found = (shutil.which(Path(prefix, "bin", name)) for prefix in prefixes)
+    return next((Path(program) for program in found if program), None)
 
 
 def require_program(name):
@@ -47,7 +34,7 @@ def require_llama_server_env():
 
 def require_build(number):
     """Skip the test even in CI if `llama-server` is older than a build."""
-    if number >= bound_build_number(require_program("llama-server")).stop:
+    if not read_version(require_program("llama-server")).is_at_least(number):
         pytest.skip(f"not run: needs llama.cpp b{number} or later, in LLAMACPP_PREFIX")
 
 
@@ -61,7 +48,7 @@ def require_llama_source():
 def require_rpc_env():
     """Like `require_llama_server_env`, but skip the test even in CI unless the build has an RPC server."""
     if not (program := find_program("llama-server")) or not find_rpc_server(program):
-        pytest.skip("not run: needs llama.cpp built with -DGGML_RPC=ON, in LLAMACPP_PREFIX or on PATH")
+        pytest.skip("not run: needs llama.cpp built with -DGGML_RPC=ON, in LLAMACPP_PREFIX")
     return require_llama_server_env()
 
 
@@ -69,9 +56,7 @@ def require_lavapipe_env():
     """Like `require_llama_server_env`, with two software Vulkan devices."""
     if sys.platform != "linux":
         pytest.skip("not run: lavapipe needs Linux")
-    folders = (
-        prefix / "share/vulkan/icd.d" for prefix in (_get_programs_prefix(), CONDA_PREFIX / "vulkan", Path("/usr"))
-    )
+    folders = (prefix / "share/vulkan/icd.d" for prefix in (BUILT_PREFIX / "vulkan", Path("/usr")))
     if not (driver := next((file for folder in folders for file in folder.glob("lvp_icd*.json")), None)):
         skip_for_lack_of("make llama-server")
     devices = {"VK_DRIVER_FILES": str(driver), "GGML_VK_VISIBLE_DEVICES": "0,0"}
@@ -89,5 +74,6 @@ def wrap_program(folder, env, script):
     return env | {"EXO_LLAMA_SERVER": str(wrapper)}
 
 
-BACKEND_ENVS = {"llamacpp": require_llamacpp_env, "llama-server": require_llama_server_env}
-"""The environment of each backend of the llamacpp engine."""
+require_llamacpp_env = require_llama_server_env
+BACKEND_ENVS = {"llamacpp": require_llama_server_env}
+"""The environment of each engine that needs one."""

@@ -27,9 +27,9 @@ def record(home, tmp_path, monkeypatch):
     """The record of an earlier node, whose runners only wait for their input to end."""
     monkeypatch.setattr(launch, "RUNNER_ARGV", WAIT_FOR_EOF)
     monkeypatch.setattr(launch, "blas_environment", lambda *_: {})
-    monkeypatch.setenv(LLAMA_SERVER_ENV, "wheel")
+    monkeypatch.setenv(LLAMA_SERVER_ENV, "none")
     file = tmp_path / "record.json"
-    file.write_text(json.dumps({"engine": make_assign().instance.engine, "llama_server": "wheel"}))
+    file.write_text(json.dumps({"engine": make_assign().instance.engine, "llama_server": "none"}))
     return file
 
 

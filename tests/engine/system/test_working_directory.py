@@ -16,7 +16,7 @@ from exo_cli.engine.system.working_directory import make_paths_absolute
         ("HF_HOME", "", ""),
         ("LD_LIBRARY_PATH", "lib:/a/../b:$ORIGIN:", "/usr/lib:/a/../b:$ORIGIN:"),
         ("EXO_LLAMA_SERVER", "bin/llama-server", "/usr/bin/llama-server"),
-        ("EXO_LLAMA_SERVER", "wheel", "wheel"),
+        ("EXO_LLAMA_SERVER", "none", "none"),
         ("USER", "bin", "bin"),
     ],
 )

@@ -3,7 +3,7 @@
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import Device
 from exo_cli.engine.core.engines import ENGINES as ENGINES
-from exo_cli.engine.core.engines import LLAMACPP, engine_name, engine_profile
+from exo_cli.engine.core.engines import engine_name, engine_profile
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.topology import NodeFacts
 
@@ -22,7 +22,7 @@ def reads_model_files(engine: str) -> bool:
 
 def install_hint(extra: str) -> str:
     """Return the generic hint to install an extra, which the client adapts to its installation."""
-    return llamacpp_install_hint() if extra == ENGINES[LLAMACPP].extra else f"pip install 'exo-cli[{extra}]'"
+    return f"pip install 'exo-cli[{extra}]'"
 
 
 def llamacpp_install_hint(machines: str = "", options: str = "") -> str:

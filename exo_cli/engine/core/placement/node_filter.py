@@ -9,7 +9,7 @@ from exo_cli.engine.core.hints import Hint, fill_hint, quote
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
 from exo_cli.engine.core.placement.connectivity import NodeSet, format_broken_link_suffix
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
-from exo_cli.engine.core.placement.engines import install_hint, runs_on
+from exo_cli.engine.core.placement.engines import install_hint, llamacpp_install_hint, runs_on
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
 
@@ -77,9 +77,11 @@ def _find_without_engine(state: State, command: PlaceInstance, node_ids: NodeSet
             kinds = " or ".join(engine_profile(name, with_plugin).devices)
             return lacking, reject_infeasible(f"{who_lacks} the {name} engine and a {kinds} GPU", "exo node list")
         return lacking, reject_infeasible(f"unknown engine {name!a}: {who_lacks} it", "exo place --help")
+    if engine_profile(name).needs_download:
+        return lacking, reject_infeasible(f"{who_lacks} the {name} engine", llamacpp_install_hint())
     if pip_extra := engine_profile(name).extra:
         return lacking, reject_infeasible(f"{who_lacks} the {name} engine", install_hint(pip_extra))
-    # An engine without a pip extra is always installed, so the nodes lack an MLX backend. The "cpu" extra provides one.
+    # Any other engine is always installed, so the nodes lack an MLX backend. The "cpu" extra provides one.
     return lacking, reject_infeasible(f"{who_lacks} a backend for the {command.engine} engine", install_hint("cpu"))
 
 

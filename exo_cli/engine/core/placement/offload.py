@@ -271,7 +271,6 @@ class _Planner:
             # Any token from a draft head may be rejected, so a recurrent state is saved for each token of a draft.
             n_snapshots=count_draft_tokens(self._draft_head) if self._draft_head else 0,
             max_logit_rows=self._settings.n_slots * (1 + LOOKUP_DRAFT_TOKENS) if limits_logits else None,
-            # Every build that limits logits also has the float16 mask of b9410.
             has_single_mask=limits_logits and on_gpu and len(self._select_devices()) == 1 and not self._is_split,
         )
 
@@ -328,7 +327,7 @@ class _Planner:
         """Return the assignment with the most weights on GPUs. Try the largest device, the largest two, and so on."""
         options = [self._cpu_only]
         for count in range(1, len(devices) + 1):
-            # Layers follow llama.cpp's own device order, which its Python wheel cannot change.
+            # Layers follow llama.cpp's own device order.
             ordered = sorted(devices[:count], key=_llamacpp_order)
             options += self._list_assignments(ordered, with_experts=with_experts)
         # Dense weights count before experts. A tie goes to the earlier option, which has fewer devices.

@@ -1,9 +1,9 @@
-"""The requests to a llama.cpp server, over its private socket. Subclasses start and supervise the server."""
+"""A supervised llama.cpp server, and the requests to it over its private socket."""
 
 import hashlib
 import json
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
@@ -13,7 +13,8 @@ from exo_cli.engine.inference.llamacpp.client import ServerClient
 from exo_cli.engine.inference.llamacpp.draft_meter import DraftMeter
 from exo_cli.engine.inference.llamacpp.guidance import Vocabulary
 from exo_cli.engine.inference.llamacpp.images import IMAGE_MARKER, defuse_text, format_marker
-from exo_cli.engine.inference.llamacpp.server_log import find_gpu_shortage, report_load_fallbacks
+from exo_cli.engine.inference.llamacpp.program import ServerProgram
+from exo_cli.engine.inference.llamacpp.server_log import count_buffer_bytes, find_gpu_shortage, report_load_fallbacks
 from exo_cli.engine.inference.llamacpp.settings import ServerSettings
 from exo_cli.engine.inference.llamacpp.socket_folder import SocketFolder
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
@@ -40,7 +41,7 @@ _NO_CHAT_PARSER = json.dumps({"parsers": [{"type": "epsilon"}], "rules": {}, "ro
 """Some builds parse all output so far as a chat message after each token, and fail on invalid UTF-8."""
 
 
-class Backend(ABC):
+class Backend:
     """A llama.cpp server for one model. After `start`, any thread may call its methods.
 
     Attributes:
@@ -56,38 +57,53 @@ class Backend(ABC):
     saves_expired_cells = aborts_on_repeat = False
     device_bytes: tuple[int, ...] = ()
 
-    def __init__(self, settings: ServerSettings, metadata: TokenizerMetadata) -> None:
+    def __init__(self, settings: ServerSettings, metadata: TokenizerMetadata, program: ServerProgram) -> None:
         self.settings = settings
         self.metadata = metadata
         self.folder = SocketFolder()
         self.client = ServerClient(self.folder.socket_path)
         self.vocabulary = Vocabulary(self.client, metadata)
+        self._program = program
         self._image_tokens: dict[int, int] = {}
         self._token_cache = TokenCache(self.client.tokenize, metadata.control_tokens)
         self._draft_meter = DraftMeter(settings.plan)
 
     @property
     def pid(self) -> int | None:
-        """The server's process, unless it is this one."""
-        return None
+        return self._program.process.pid if self._program.process else None
 
-    @abstractmethod
-    def start(self, cancelled: Cancelled) -> None:
-        """Load the model. Raises EngineError with the cause, or OperationCancelledError."""
+    def start(self, cancelled: Cancelled, on_exit: Callable[[GroupLostError], None]) -> None:
+        """Load the model. Raises EngineError with the cause, or OperationCancelledError.
 
-    def _report_fallbacks(self, load_log: Sequence[str]) -> None:
-        report_load_fallbacks(load_log, expects_gpu=self.settings.gpu_layers != {}, speculates=self.settings.speculates)
+        If the server exits between then and `close`, a background thread calls `on_exit`.
+        """
+        settings = self.settings
+        process = self._program.launch(settings, self.folder, self._is_healthy, cancelled)
+        load_log = list(process.log)
+        report_load_fallbacks(load_log, expects_gpu=not settings.is_cpu_only, speculates=settings.speculates)
+        self.device_bytes = count_buffer_bytes(load_log, list(settings.gpu_layers or ()))
+        process.supervise(on_exit)
+
+    def _is_healthy(self) -> bool:
+        with suppress(ConnectionError):
+            return self.client.call("/health").get("status") == "ok"
+        return False
 
     def _read_log(self) -> Sequence[str]:
-        """Return the last lines that the server has logged since its load, if they are kept."""
-        return ()
+        """Return the last lines that the server has logged since its load."""
+        return list(self._program.process.log) if self._program.process else []
 
     def explain(self, error: ConnectionError) -> EngineError:
         """Return the error to report for a broken connection."""
+        process = self._program.process
+        if process and process.wait_for_exit():
+            return process.loss_error()
         return EngineError(f"llama.cpp: {error}")
 
     def close(self) -> None:
         """Stop the server and delete its socket. Idempotent."""
+        if self._program.process is not None:
+            self._program.process.close()
         self.client.close()
         self.folder.close()
 
@@ -186,7 +202,7 @@ class Backend(ABC):
         return pieces[::2], pieces[1::2]
 
     def _multimodal_prompt(self, texts: Sequence[str], images: Sequence[str]) -> dict[str, object]:
-        marker = self.client.call("/props").get("media_marker", "<__media__>")
+        marker = self.client.call("/props")["media_marker"]
         text = marker.join(defuse_text(text, marker) for text in texts)
         return {"prompt_string": text, "multimodal_data": images}
 

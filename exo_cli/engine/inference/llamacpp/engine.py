@@ -1,4 +1,4 @@
-"""Run a GGUF model on a llama.cpp server: a `llama-server` program, or the xllamacpp wheel. `rpc` splits one.
+"""Run a GGUF model on a `llama-server`. `rpc` splits one.
 
 The server does the batching. One thread per request queues its output, and `step` drains the queue. A request reserves
 KV cache before it fills it, so that none fails because of another. README.md describes the prefix cache.
@@ -42,7 +42,7 @@ from exo_cli.engine.inference.llamacpp.completion import Completion
 from exo_cli.engine.inference.llamacpp.mapped_files import MappedFiles
 from exo_cli.engine.inference.llamacpp.part_names import link_parts
 from exo_cli.engine.inference.llamacpp.prefill_gate import Prefill, PrefillGate
-from exo_cli.engine.inference.llamacpp.program import ProgramBackend
+from exo_cli.engine.inference.llamacpp.program import ServerProgram
 from exo_cli.engine.inference.llamacpp.request import Request
 from exo_cli.engine.inference.llamacpp.rpc.client import RpcClient, defer_to_rank, describe_transfer
 from exo_cli.engine.inference.llamacpp.rpc.engine import list_remote_gpus, require_enough_scratch, require_protection
@@ -51,7 +51,6 @@ from exo_cli.engine.inference.llamacpp.settings import ServerSettings, default_p
 from exo_cli.engine.inference.llamacpp.slots import SlotLease, SlotPool
 from exo_cli.engine.inference.llamacpp.tokenizer import ServerTokenizer
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata, has_same_vocabulary
-from exo_cli.engine.inference.llamacpp.wheel import WheelBackend
 from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.inference.prefixes import PortableCache
 from exo_cli.engine.inference.text.tokenizer_query import answer_tokenizer_query
@@ -59,6 +58,7 @@ from exo_cli.engine.inference.text.turn_boundaries import append_reply, is_rewri
 from exo_cli.engine.system.machine.resources import memory_bytes, usable_cpu_count
 from exo_cli.engine.system.node_options import CPU_ONLY_ENV
 from exo_cli.engine.system.software.llama_server import find_llama_server
+from exo_cli.engine.system.software.llama_version import OLDEST_BUILD
 
 _READ_BYTES = 16 << 20
 _CPU_IDLE_CHUNK_TOKENS, _GPU_IDLE_CHUNK_TOKENS, _EXPERT_IDLE_CHUNK_TOKENS = 64, 256, 2048
@@ -69,7 +69,7 @@ _ADMISSION_POLL_SECONDS = 0.001
 
 
 class LlamaCppEngine:
-    """An `Engine` backed by llama.cpp, which is not imported until `load` because a download may take hours."""
+    """An `Engine` backed by llama.cpp."""
 
     redials = False
     report_seconds = REPORT_SECONDS
@@ -190,7 +190,7 @@ class LlamaCppEngine:
         """Start a llama.cpp server for a GGUF file, send any other ranks their weights, and set up the slot pool."""
         if not model_path.is_file():
             raise EngineError(f"the llamacpp engine requires a GGUF file, got {model_path.name}", "bad_model")
-        program = _find_program()  # Without a `llama-server` program, the server runs from the xllamacpp wheel.
+        program = _find_program()
         config = self._config
         headers_by_file = read_gguf_headers(model_path)
         metadata = TokenizerMetadata(model_path, config.instance.model_card.model_id)
@@ -213,21 +213,17 @@ class LlamaCppEngine:
         settings = self._choose_settings(model_path, rpc_clients, fits_in_ram=non_gpu_bytes < available_bytes)
         if settings.maps_file or lazy_bytes:  # `step` checks that nothing changes the files while they are mapped.
             self._mapped_files = MappedFiles(files, self._open_resources)
-        if program:
-            listener_fds = [client.listener_fd for client in rpc_clients]
-            remote_gpus = list_remote_gpus(config.instance)
-            self._backend = ProgramBackend(settings, metadata, program, self._report_loss, listener_fds, remote_gpus)
-        else:
-            self._backend = WheelBackend(settings, metadata)
+        listener_fds = [client.listener_fd for client in rpc_clients]
+        server = ServerProgram(program, listener_fds, list_remote_gpus(config.instance))
+        self._backend = Backend(settings, metadata, server)
         self._backend.client.reads_in_bursts = config.shard.uses_cpu and config.threads >= usable_cpu_count()
 
         other_shards = config.instance.shards[1:]  # This engine is rank 0.
         remote_bytes = sum(count_weight_bytes(card, other.layers) for other in other_shards)
         self._start_server(self._backend, rpc_clients, remote_bytes, on_progress, cancelled)
-        self._plan = self._backend.settings.plan  # An old build may allow fewer slots.
         self._slots = create_slot_pool(self._backend, config, card, files)
 
-        note = f"{'llama-server' if program else 'llama.cpp'}, weights as stored"
+        note = "llama-server, weights as stored"
         if lazy_bytes:
             note += f"; a lookup table of {format_bytes(lazy_bytes)} stays on disk"
         if is_split:
@@ -286,7 +282,7 @@ class LlamaCppEngine:
             return cancelled()
 
         try:
-            backend.start(poll)
+            backend.start(poll, self._report_loss)
         except BaseException as error:
             try:
                 if isinstance(error, EngineError):
@@ -297,12 +293,10 @@ class LlamaCppEngine:
         for client in clients:
             client.finish_load()
 
-    def _open_rpc_clients(self, program: Path | None) -> list[RpcClient]:
+    def _open_rpc_clients(self, program: Path) -> list[RpcClient]:
         """Return an RPC relay for each other rank."""
         if (n_ranks := self._config.shard.world_size) == 1:
             return []
-        if program is None:
-            raise EngineError("the xllamacpp wheel cannot split a model: exo engine install", "no_backend")
         require_protection()
         require_enough_scratch(program, self._config.instance)
         clients = (RpcClient(self._tunnels[rank], rank, self._report_loss) for rank in range(1, n_ranks))
@@ -479,11 +473,15 @@ def _choose_idle_chunk_tokens(settings: ServerSettings) -> int:
     return _GPU_IDLE_CHUNK_TOKENS
 
 
-def _find_program() -> Path | None:
+def _find_program() -> Path:
     try:
-        return find_llama_server()
+        program = find_llama_server()
     except UsageError as error:
         raise EngineError(str(error), "no_backend", cause=FailureCause.INSTALLATION) from error
+    if program is None:
+        message = f"this node has no llama.cpp b{OLDEST_BUILD} or later: run exo engine install && exo node restart"
+        raise EngineError(message, "no_backend", cause=FailureCause.INSTALLATION)
+    return program
 
 
 def _count_ram_bytes(shard: Shard, model_bytes: int) -> int:

@@ -9,8 +9,7 @@ from exo_cli.engine.inference import Engine, EngineConfig, EngineError
 from exo_cli.engine.inference.llamacpp.engine import LlamaCppEngine
 from exo_cli.engine.inference.llamacpp.rpc.engine import RpcServerEngine
 from exo_cli.engine.store.catalogue import needs_newer_llamacpp
-from exo_cli.engine.system.software.llama_server import find_llama_server, lacks_architecture
-from exo_cli.engine.system.software.llama_version import find_max_build
+from exo_cli.engine.system.software.llama_server import find_llama_server, lacks_architecture, read_version
 
 
 def create_engine(setting: EngineConfig, argument: str) -> Engine:
@@ -39,8 +38,10 @@ def create_engine(setting: EngineConfig, argument: str) -> Engine:
 def _explain_lack_of_support(card: ModelCard) -> str | None:
     """Return why the build certainly cannot load a model. A new model may also have an architecture that it knows."""
     program = find_llama_server()
+    if program is None:  # The load reports that.
+        return None
     if lacks_architecture(program, card.family):
         return f"unknown model architecture: {card.family!a}"
-    if needs_newer_llamacpp(card.model_id, find_max_build(program)):
+    if needs_newer_llamacpp(card.model_id, read_version(program).number):
         return "the model is newer than this build"
     return None

@@ -25,10 +25,10 @@ _IGNORED_VARIABLES = ("LLAMA_", "MTMD_", "AIP_")
 def build_environment() -> dict[str, str]:
     """Return this process's environment, without what would override the arguments of a llama.cpp program."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith(_IGNORED_VARIABLES)}
-    return environment | build_abort_environment() | {"GGML_RPC_NO_RDMA": "1"}  # RDMA would bypass the tunnel.
+    return environment | _build_abort_environment() | {"GGML_RPC_NO_RDMA": "1"}  # RDMA would bypass the tunnel.
 
 
-def build_abort_environment() -> dict[str, str]:
+def _build_abort_environment() -> dict[str, str]:
     """Return the variables under which llama.cpp's last output is the reason for its abort.
 
     CUDA and ROCm leave the reason to a logging thread, which an immediate abort outruns. On Linux, ggml first waits for

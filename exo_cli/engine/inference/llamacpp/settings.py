@@ -1,7 +1,7 @@
 """Turn a shard's plan into llama.cpp settings, and those into `llama-server` arguments. Nothing here does I/O."""
 
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,26 +13,19 @@ from exo_cli.engine.core.placement.gguf_drafts import LOOKUP_DRAFT_TOKENS, count
 from exo_cli.engine.core.placement.offload import CPU_BATCH_TOKENS, MAX_SLOTS, SPLIT_CPU_BATCH_TOKENS
 from exo_cli.engine.inference import EngineError
 
-LOG_LEVEL_ERROR, _LOG_LEVEL_WARNING, _LOG_LEVEL_INFO, _LOG_LEVEL_TRACE = 1, 2, 3, 4
-_TRACE_BUILD_OPTION = "--no-log-prefix"
-"""Builds with this option log their buffers at level 4. In older ones, that level would log every prompt and token."""
-LOOKUP_OPTION = "--spec-ngram-simple-size-n"
+_LOG_LEVEL_ERROR, _LOG_LEVEL_WARNING, _LOG_LEVEL_TRACE = 1, 2, 4
 _MIN_DRAFT_PROBABILITY = 0.6
-ALL_LAYERS = 99_999
+_ALL_LAYERS = 99_999
 _MIB = 1 << 20
 _GPU_LOGICAL_BATCH_TOKENS = 2048
 _CHECKPOINTS, _MIN_CHECKPOINTS_CONTEXT_TOKENS = 3, 16384
 """Without a plan: checkpoints of sliding-window and recurrent layers per slot, and the context that can hold them."""
-EXPERT_CACHE_OPTION = "--moe-cache-mib"
-EXPERT_SHARE_OPTION = "--moe-cache-cpu-share"
-RECENT_BUILD_OPTION = EXPERT_CACHE_OPTION
-"""No option announces complete and compact slot files. The builds that are known to have them also have this one."""
 _CACHE_TYPES = {None: "f16", 8: "q8_0", 4: "q4_0"}
 
 
 @dataclass(frozen=True, slots=True)
 class ServerSettings:
-    """The settings of a llama.cpp server, whether it runs as a program or from the wheel.
+    """The settings of a llama.cpp server.
 
     Every server also uses a unified KV cache, and has llama.cpp's automatic fitting to memory turned off.
 
@@ -175,7 +168,7 @@ def limit_spinning() -> None:
     CPU time from the very threads that have yet to reach the barrier. Using fewer threads is no option, because
     llama.cpp fixes its thread count at load. Spinning for less than 1 ms would slow down a model that runs alone.
 
-    Call this before llama.cpp is imported or started.
+    Call this before llama.cpp is started.
     """
     if "OMP_WAIT_POLICY" not in os.environ:
         os.environ.setdefault("GOMP_SPINCOUNT", "50000")
@@ -283,16 +276,9 @@ def list_served_devices(shard: Shard) -> list[tuple[str, int]]:
     return [*cpu, *gpu_layers.items()]
 
 
-def has_slot_files(settings: ServerSettings, options: Collection[str]) -> bool:
-    """Whether a build can save all of a slot. Older ones refuse with a projector, and omit a draft model's cache."""
-    return RECENT_BUILD_OPTION in options or (settings.projector_path is None and settings.draft_type is None)
-
-
-def server_arguments(settings: ServerSettings, options: Collection[str] = ()) -> list[str]:
-    """Return the arguments of `llama-server`, except its address. `options` are the flags in the build's help."""
+def server_arguments(settings: ServerSettings) -> list[str]:
+    """Return the arguments of `llama-server`, except its address."""
     plan = settings.plan
-    prompt_cache_mib = (plan.prompt_cache_bytes + _MIB - 1) // _MIB  # Rounded up.
-    server_caches_prompts = not has_slot_files(settings, options)  # With slot files, exo caches them itself.
     values: dict[str, object] = {  # A flag whose value is None is omitted.
         "--model": settings.model_path,
         "--rpc": ",".join(settings.rpc_endpoints) or None,  # It must precede the options that name devices.
@@ -308,15 +294,14 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
         "--ubatch-size": plan.batch_tokens,
         "--cache-type-k": settings.cache_type,
         "--cache-type-v": settings.cache_type,
-        "--cache-ram": prompt_cache_mib if server_caches_prompts else 0,
-        # A server that caches prompts needs all planned checkpoints. Otherwise exo's saved states replace most of them.
-        "--ctx-checkpoints": plan.n_checkpoints if server_caches_prompts else settings.n_server_checkpoints,
+        "--cache-ram": 0,  # exo's own prefix cache replaces the server's.
+        "--ctx-checkpoints": settings.n_server_checkpoints,
         "--override-tensor": settings.tensor_override,
-        EXPERT_CACHE_OPTION: (plan.expert_cache_bytes // _MIB) or None,
-        EXPERT_SHARE_OPTION: settings.expert_cpu_percent / 100 if settings.expert_cpu_percent else None,
+        "--moe-cache-mib": (plan.expert_cache_bytes // _MIB) or None,
+        "--moe-cache-cpu-share": settings.expert_cpu_percent / 100 if settings.expert_cpu_percent else None,
         "--mmproj": settings.projector_path,
         "--pooling": settings.pooling,
-        "--log-verbosity": _select_log_level(settings, options),
+        "--log-verbosity": _select_log_level(settings),
         "--log-colors": "off",
         # Prompts arrive rendered. The server would refuse to start if it could not parse the model's template.
         "--chat-template": "chatml",
@@ -327,20 +312,17 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
     for flag, value in values.items():
         if value is not None:
             arguments += [flag, str(value)]
-    return arguments + _list_switches(settings, options)
+    return arguments + _list_switches(settings)
 
 
-def _list_switches(settings: ServerSettings, supported_flags: Collection[str]) -> list[str]:
+def _list_switches(settings: ServerSettings) -> list[str]:
     # --special emits special tokens as text for the output parser.
-    switches = ["--kv-unified", "--special", "--no-jinja", "--no-warmup", "--no-slots", "--offline"]
-    switches.append("--no-ui" if "--no-ui" in supported_flags else "--no-webui")
-    can_read_lazily = "--lazy-mode" in supported_flags
-    if settings.has_lazy_table and can_read_lazily:
+    switches = ["--kv-unified", "--special", "--no-jinja", "--no-warmup", "--no-slots", "--no-ui", "--offline"]
+    if settings.has_lazy_table:
         switches += ["--lazy-mode", "on"]  # With an integrated GPU, the default would load the table.
-    needs_mapping = settings.has_lazy_table and not can_read_lazily  # The system can evict a mapped table too.
-    if not settings.maps_file and not needs_mapping:
-        switches += ["--load-mode", "none"] if "--load-mode" in supported_flags else ["--no-mmap"]
-    if settings.gpu_layers and "--log-prefix" in supported_flags:
+    if not settings.maps_file:
+        switches += ["--load-mode", "none"]
+    if settings.gpu_layers:
         switches.append("--log-prefix")
     if settings.is_looped:
         switches.append("--no-op-offload")
@@ -353,18 +335,18 @@ def _list_switches(settings: ServerSettings, supported_flags: Collection[str]) -
     return switches
 
 
-def _select_log_level(settings: ServerSettings, options: Collection[str]) -> int:
+def _select_log_level(settings: ServerSettings) -> int:
     """Return the lowest level at which the server reports its buffers on GPUs, or that it turned speculation off."""
     if settings.gpu_layers:
-        return _LOG_LEVEL_TRACE if _TRACE_BUILD_OPTION in options else _LOG_LEVEL_INFO
-    return _LOG_LEVEL_WARNING if settings.speculates else LOG_LEVEL_ERROR
+        return _LOG_LEVEL_TRACE
+    return _LOG_LEVEL_WARNING if settings.speculates else _LOG_LEVEL_ERROR
 
 
 def _device_flags(settings: ServerSettings) -> dict[str, object]:
     """Return the flags that put the layers on devices. The caller omits a flag whose value is None."""
     server_picks_devices = settings.gpu_layers is None
     if server_picks_devices:
-        return {"--gpu-layers": ALL_LAYERS}
+        return {"--gpu-layers": _ALL_LAYERS}
     device_layers = settings.device_layers  # The layer counts in `gpu_layers`, then those of other nodes' devices.
     return {
         "--device": ",".join(device_layers) or "none",
@@ -378,7 +360,7 @@ def _speculation_values(settings: ServerSettings) -> dict[str, object]:
     """Return the flags for prompt lookup and any draft model or head. Drafts need a long match or high confidence."""
     values: dict[str, object] = {
         "--spec-type": ",".join(settings.speculation_types),
-        LOOKUP_OPTION: LOOKUP_DRAFT_TOKENS,
+        "--spec-ngram-simple-size-n": LOOKUP_DRAFT_TOKENS,
         "--spec-ngram-simple-size-m": LOOKUP_DRAFT_TOKENS,
     }
     if settings.draft_type is None:
@@ -392,5 +374,5 @@ def _speculation_values(settings: ServerSettings) -> dict[str, object]:
         "--spec-draft-threads": settings.threads,
         "--spec-draft-threads-batch": settings.threads,
         "--spec-draft-device": None if server_picks_devices else draft_device,
-        "--spec-draft-ngl": 0 if settings.is_cpu_only else ALL_LAYERS,
+        "--spec-draft-ngl": 0 if settings.is_cpu_only else _ALL_LAYERS,
     }

@@ -112,8 +112,6 @@ from exo_cli.engine.rpc.weights import wait_for_reloads
 from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.store.progress import emit_progress
 from exo_cli.engine.system.random_ids import random_id
-from exo_cli.engine.system.software.llama_server import WHEEL
-from exo_cli.engine.system.software.wheel_notice import runs_wheel, take_wheel_notice
 
 _QUICK_HASH_SECONDS = 10.0
 
@@ -458,11 +456,6 @@ class InstanceHandlers:
         if storage_warning and instance.shard_on_node(node.node_id):
             item["storage_warning"] = storage_warning
         await plan_in_thread(node, _add_gpu_advice_to_item, resolved.request, instance, item)
-        shard = instance.shard_on_node(node.node_id)
-        is_llamacpp_on_cpu = shard and shard.offload and not shard.devices
-        is_default_wheel = is_llamacpp_on_cpu and runs_wheel() and node.options.llama_server != WHEEL
-        if is_default_wheel and (notice := await trio.to_thread.run_sync(take_wheel_notice, node.paths.state)):
-            resolved.notes["format_note"] = "; ".join(filter(None, (resolved.notes.get("format_note"), notice)))
         if missing_memory_bytes:
             item["missing_bytes"] = missing_memory_bytes
         if evicted_ids := _list_evicted(node.state, evictable_ids):

@@ -1,7 +1,6 @@
 """The GPUs that a node may use: the machine's GPUs, merged with llama.cpp's devices and narrowed by `--device`.
 
-A llama.cpp device is a GPU as one backend lists it, so `CUDA0` and `Vulkan0` may be the same GPU. A llama.cpp build is
-either a `llama-server` program or "the wheel", which is the Python package xllamacpp.
+A llama.cpp device is a GPU as one backend lists it, so `CUDA0` and `Vulkan0` may be the same GPU.
 """
 
 import re
@@ -25,10 +24,11 @@ from exo_cli.engine.system.node_options import (
 from exo_cli.engine.system.software.llama_server import (
     AUTO,
     LLAMA_SERVER_ENV,
-    WHEEL,
+    NONE,
     LlamaBuild,
     LlamaDevice,
     choose_build,
+    read_version,
     resolve_setting,
 )
 
@@ -69,7 +69,7 @@ def discover_devices(options: NodeOptions, root: Path = ROOT) -> DeviceInventory
     """
     if options.client:
         return DeviceInventory()
-    build = choose_build(options.llama_server, root)
+    build = choose_build(options.llama_server)
     environment = {LLAMA_SERVER_ENV: _choose_subprocess_setting(build, options.llama_server)}
     llama_devices = build.devices if build else ()
     gpus = [gpu for gpu in merge_devices(list_gpus(root), llama_devices) if not gpu.is_hidden]
@@ -95,16 +95,18 @@ def discover_devices(options: NodeOptions, root: Path = ROOT) -> DeviceInventory
 
 
 def _choose_subprocess_setting(build: LlamaBuild | None, user_setting: str | None) -> str:
-    """Return the `--llama-server` value that selects `build`, or the wheel if `build` is absent or does not run.
+    """Return the `--llama-server` value that selects `build`, or none if `build` is absent or cannot be used.
 
-    Raises UsageError if the user has named a `llama-server` program that does not run. `build.fault` is the reason.
+    Raises UsageError if the user has named a program that does not run. One that is too old is only passed over, so
+    that a service which names it still starts after an upgrade of exo.
     """
     if build is None:
-        return WHEEL
-    is_program_named_by_user = build.program is not None and resolve_setting(user_setting) != AUTO
-    if build.fault and is_program_named_by_user:
+        return NONE
+    if not build.fault:
+        return str(build.program)
+    if resolve_setting(user_setting) != AUTO and not read_version(build.program).is_too_old:
         raise UsageError(f"--llama-server: {build.fault}", f"exo node start --llama-server {AUTO}")
-    return WHEEL if build.fault else build.setting
+    return NONE
 
 
 def _select_gpus(gpus: Sequence[Gpu], entries: Sequence[str]) -> dict[Gpu, int | None]:
@@ -185,7 +187,7 @@ def _set_driving_device(gpu: Gpu, device: LlamaDevice) -> Gpu:
 def _match_gpu(gpus: Sequence[Gpu], device: LlamaDevice) -> Gpu | None:
     """Return the GPU that a llama.cpp device refers to, or None if there is no candidate.
 
-    An equal CUDA index or PCI address decides. Otherwise the most similar GPU of the same vendor is taken.
+    An equal CUDA index decides. Otherwise the most similar GPU of the same vendor is taken.
     """
     backend = _parse_backend(device.name)
     vendor = _guess_vendor(device)
@@ -193,9 +195,7 @@ def _match_gpu(gpus: Sequence[Gpu], device: LlamaDevice) -> Gpu | None:
     # A GPU's `aliases` name the devices already matched to that GPU. A GPU can have only one device per backend.
     candidates = [gpu for gpu in gpus if backend not in map(_parse_backend, gpu.aliases)]
     for gpu in candidates:
-        is_same_index = cuda_index is not None and gpu.cuda_index == cuda_index
-        is_same_address = bool(device.pci_address) and gpu.pci_address == device.pci_address.lower()
-        if is_same_index or is_same_address:
+        if cuda_index is not None and gpu.cuda_index == cuda_index:
             return gpu
     if cuda_index is not None:
         # The GPUs that have a UUID got their CUDA indexes from NVML, and the loop above has ruled them out.

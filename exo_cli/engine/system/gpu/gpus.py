@@ -90,11 +90,6 @@ def list_gpus(root: Path = ROOT) -> list[Gpu]:
     return gpus
 
 
-def count_pci_cards(root: Path = ROOT) -> int:
-    """Count the discrete GPUs in sysfs, without waking them."""
-    return sum(not gpu.shares_ram for gpu in _scan_pci_bus(root))
-
-
 def read_free_vram_bytes(pci_address: str, root: Path = ROOT) -> int | None:
     """Return the free memory of an amdgpu card, without waking it. Other drivers do not report it in sysfs."""
     folder = root / _PCI_DEVICES / pci_address

@@ -17,7 +17,7 @@ from exo_cli.engine.core.hints import Hint
 
 PACKAGE = "exo-cli"
 _BACKEND_EXTRAS = {"cpu", "cuda", "cuda13"}
-_ALL_EXTRAS = {"cpu", "llamacpp", "multimodal", "serve"}
+_ALL_EXTRAS = {"cpu", "multimodal", "serve"}
 
 
 def install_command(extra: str) -> str:

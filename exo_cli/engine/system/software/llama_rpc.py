@@ -4,8 +4,7 @@ from pathlib import Path
 
 from exo_cli.engine.core.topology import LlamaRpcFacts
 from exo_cli.engine.system.private_ports import has_private_ports
-from exo_cli.engine.system.software.llama_server import file_stamp, find_rpc_server
-from exo_cli.engine.system.software.llama_version import may_overrun_scratch, read_build
+from exo_cli.engine.system.software.llama_server import find_rpc_server, read_version
 
 
 def probe_rpc(llama_server: Path | None, *, trusts_local_users: bool) -> LlamaRpcFacts | None:
@@ -15,10 +14,10 @@ def probe_rpc(llama_server: Path | None, *, trusts_local_users: bool) -> LlamaRp
     """
     if llama_server is None or find_rpc_server(llama_server) is None:
         return None
-    build, commit = read_build(llama_server, file_stamp(llama_server))
+    version = read_version(llama_server)
     return LlamaRpcFacts(
-        build=build,
-        commit=commit,
+        build=version.name,
+        commit=version.commit if version.number else None,  # Otherwise it is the name.
         is_exposed=not (trusts_local_users or has_private_ports()),
-        may_overrun_scratch=may_overrun_scratch(llama_server),
+        may_overrun_scratch=version.may_overrun_scratch,
     )

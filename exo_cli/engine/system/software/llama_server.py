@@ -1,30 +1,27 @@
-"""Choose the llama.cpp build, a program or the xllamacpp wheel, and list the GPUs that it drives.
+"""Choose the llama.cpp build, and list the GPUs that it drives.
 
 A node makes the choice and passes it to its runners in `EXO_LLAMA_SERVER`.
 """
 
-import json
 import os
 import re
 import shutil
 import sys
-from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
-from importlib.util import find_spec
 from pathlib import Path
-from typing import NamedTuple
 
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.hints import Hint
-from exo_cli.engine.system.gpu.gpus import count_pci_cards
 from exo_cli.engine.system.home.paths import find_paths
-from exo_cli.engine.system.machine.resources import ROOT
+from exo_cli.engine.system.software.llama_version import OLDEST_BUILD, LlamaVersion, parse_version
 
 LLAMA_SERVER_ENV = "EXO_LLAMA_SERVER"
-AUTO, WHEEL = "auto", "wheel"
+AUTO, NONE = "auto", "none"
+_STORED_AUTO = "wheel"
+"""Configuration files, remembered options and services from before 0.11 may hold this setting."""
 PINNED_RELEASE = "b13520"
 """The release that `exo engine install` takes by default, so that machines match."""
 LAST_ROCM_RELEASE = "b13468"
@@ -34,10 +31,7 @@ SERVER_NAME, _MULTICALL_NAME = "llama-server", "llama"
 _RPC_SERVER_NAMES = ("ggml-rpc-server", "rpc-server", "llama-rpc-server")
 LIST_TIMEOUT_SECONDS = 45.0 if sys.platform == "darwin" else 15.0
 """Listing a Metal device may compile its shaders."""
-WHEEL_LIST_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.inference.llamacpp.wheel_devices")
 _DEVICE_LINE = re.compile(r"(?am)^ +([A-Za-z][\w.-]{0,63}): (.*) \((\d{1,11}) MiB, (\d{1,11}) MiB free\)\s*$")
-VERSION_MARKERS = frozenset({"--direct-io", "--load-mode"})
-"""Builds with neither option count GPU layers differently. Packaged builds often report no version number."""
 _INTEGRATED_PATTERN = (
     r"(Radeon(\(TM\))?( \d+[MS]| Vega \d+)?|Xe|U?HD|Arc\(TM\)|Intel\(R\)) Graphics|Arc\(TM\) 1\d0[TV]|Tegra"
     r"|Ryzen|Core Processor"
@@ -47,18 +41,16 @@ _INTEGRATED_PATTERN = (
 
 @dataclass(frozen=True, slots=True)
 class LlamaDevice:
-    """A GPU as llama.cpp lists it. Only the wheel reports `pci_address` and `is_integrated`."""
+    """A GPU as llama.cpp lists it."""
 
     name: str
     description: str
     memory_bytes: int
     free_bytes: int
-    pci_address: str = ""
-    is_integrated: bool = False
 
     @property
     def looks_integrated(self) -> bool:
-        return self.is_integrated or re.search(_INTEGRATED_PATTERN, self.description, re.IGNORECASE) is not None
+        return re.search(_INTEGRATED_PATTERN, self.description, re.IGNORECASE) is not None
 
     @property
     def is_software(self) -> bool:
@@ -68,30 +60,24 @@ class LlamaDevice:
 
 @dataclass(frozen=True, slots=True)
 class LlamaBuild:
-    """A llama.cpp build and its GPUs. `program` is None for the wheel. `fault` says why the build does not run."""
+    """A llama.cpp build and its GPUs. `fault` says why the build cannot be used."""
 
-    program: Path | None
+    program: Path
     devices: tuple[LlamaDevice, ...] = ()
     fault: str | None = None
-
-    @property
-    def setting(self) -> str:
-        """The value of `--llama-server` that selects this build."""
-        return str(self.program or WHEEL)
 
 
 def resolve_setting(setting: str | None = None) -> str:
     """Return the value of `--llama-server` if there is one, else that of `EXO_LLAMA_SERVER` or the default."""
-    return setting or os.environ.get(LLAMA_SERVER_ENV) or AUTO
+    setting = setting or os.environ.get(LLAMA_SERVER_ENV) or AUTO
+    return AUTO if setting == _STORED_AUTO else setting
 
 
 def find_llama_server() -> Path | None:
-    """Return the `llama-server` to run, or None for the wheel. Raises UsageError if a configured one is missing."""
-    setting = resolve_setting()
-    program = locate_program(setting)
-    if setting == AUTO and program is not None:  # The wheel may still beat the program that was found.
-        build = choose_build(setting)
-        return build.program if build else None
+    """Return the `llama-server` to run, unless it is too old. Raises UsageError if a configured one is missing."""
+    program = locate_program()
+    if program is None or read_version(program).is_too_old:
+        return None
     return program
 
 
@@ -99,13 +85,13 @@ def locate_program(setting: str | None = None) -> Path | None:
     """Return the path of the llama.cpp program that `setting` (by default `EXO_LLAMA_SERVER`) names.
 
     `auto` takes the build that exo has installed, else `llama-server` or `llama` on PATH. The result is None for
-    `wheel`, and for `auto` if there is no program.
+    `none`, and for `auto` if there is no program.
 
     Raises:
         UsageError: The named program is missing.
     """
     setting = resolve_setting(setting)
-    if setting == WHEEL:
+    if setting == NONE:
         return None
     if setting == AUTO:
         found = find_installed_program() or shutil.which(SERVER_NAME) or shutil.which(_MULTICALL_NAME)
@@ -121,7 +107,7 @@ def locate_program(setting: str | None = None) -> Path | None:
         problem = "does not exist"
     raise UsageError(
         f"--llama-server: {setting!a} {problem}",
-        Hint("exo config set node.start.llama-server /path/to/llama-server", f"or {AUTO}, or {WHEEL}"),
+        Hint("exo config set node.start.llama-server /path/to/llama-server", f"or {AUTO}, or {NONE}"),
     )
 
 
@@ -138,18 +124,15 @@ def find_rpc_server(llama_server: Path) -> Path | None:
     return next((Path(program) for program in found if program), None)
 
 
-def lacks_architecture(program: Path | None, architecture: str) -> bool:
-    """Return whether a build, or with None the wheel, certainly cannot load a GGUF architecture.
+def lacks_architecture(program: Path, architecture: str) -> bool:
+    """Return whether a build certainly cannot load a GGUF architecture.
 
     No option lists the architectures, but their names are C strings in the file that has the model loader.
     """
-    files = list[Path]()
-    if program is not None:
-        files.append(program := program.resolve())
-        if _contains(program, b"libllama"):  # It is linked dynamically.
-            files += [*program.parent.glob("libllama.*"), *program.parent.parent.glob("lib*/libllama.*")]
-    elif (spec := find_spec("xllamacpp")) and spec.origin:
-        files += Path(spec.origin).parent.glob("*.so")
+    program = program.resolve()
+    files = [program]
+    if _contains(program, b"libllama"):  # It is linked dynamically.
+        files += [*program.parent.glob("libllama.*"), *program.parent.parent.glob("lib*/libllama.*")]
     loader = next((file for file in files if _contains(file, b"unknown model architecture")), None)
     return loader is not None and not _contains(loader, f"{architecture}\0".encode())
 
@@ -185,75 +168,23 @@ def _find_subcommand(program: Path, _stamp: tuple[int, ...]) -> str:
     return "serve-child"
 
 
-def choose_build(setting: str | None = None, root: Path = ROOT) -> LlamaBuild | None:
-    """Return the build for a value of `--llama-server`, or None if none is installed. Raises UsageError.
-
-    A program that the setting names, or that exo has installed, always wins. One that was merely found on PATH replaces
-    a working wheel only if it is recent enough and ranks higher, mainly by the GPUs that it drives.
-    """
-    setting = resolve_setting(setting)
+def choose_build(setting: str | None = None) -> LlamaBuild | None:
+    """Return the build for a value of `--llama-server`, or None if none is installed. Raises UsageError."""
     program = locate_program(setting)
-    if program is None:
-        return _inspect_wheel()
-    is_found_on_path = setting == AUTO and program != find_installed_program()
-    if is_found_on_path and (wheel := _inspect_wheel()):
-        return _choose_program_or_wheel(program, wheel, root)
-    return _inspect_program(program, file_stamp(program))
+    return _inspect_program(program, file_stamp(program)) if program else None
 
 
-def _choose_program_or_wheel(program: Path, wheel: LlamaBuild, root: Path) -> LlamaBuild:
-    """Return the build of a program found on PATH if it beats the wheel, and otherwise the wheel."""
-    # The wheel already drives a Mac's only GPU, so there a program can win only by having an RPC server.
-    if sys.platform == "darwin" and find_rpc_server(program) is None:
-        return wheel
-    program_build = _inspect_program(program, file_stamp(program))
-    if program_build.fault:
-        return wheel
-    if wheel.fault:
-        return program_build
-    if _rank(program_build, root) <= _rank(wheel, root):
-        return wheel
-    is_recent_enough = bool(VERSION_MARKERS & read_help_words(program, file_stamp(program)))
-    return program_build if is_recent_enough else wheel
-
-
-class _Rank(NamedTuple):
-    n_cards: int
-    has_gpu: bool
-    has_native_backend: bool
-    has_rpc: bool
-
-
-def _rank(build: LlamaBuild, root: Path) -> _Rank:
-    """Return a sort key that is higher for the better build, first by the number of discrete GPUs that it drives.
-
-    Several backends may list the same card, so only the backend with the most cards counts. An integrated GPU's name
-    may look like a card's, so the count is capped at the number of cards in sysfs, if that lists any.
-    """
-    card_names = (device.name for device in build.devices if not device.looks_integrated)
-    n_cards_by_backend = Counter(name.rstrip("0123456789") for name in card_names)  # "CUDA1" counts for "CUDA".
-    n_cards = max(n_cards_by_backend.values(), default=0)
-    n_sysfs_cards = count_pci_cards(root)
-    return _Rank(
-        n_cards=min(n_cards, n_sysfs_cards) if n_sysfs_cards else n_cards,
-        has_gpu=bool(build.devices),
-        has_native_backend=any(not device.name.startswith("Vulkan") for device in build.devices),
-        has_rpc=build.program is not None and find_rpc_server(build.program) is not None,
-    )
+def read_version(program: Path) -> LlamaVersion:
+    """Return what a program's `--version` says. The result is cached until the file changes."""
+    return _read_version(program, file_stamp(program))
 
 
 @lru_cache(maxsize=8)
-def read_help_words(program: Path, _stamp: tuple[int, ...]) -> frozenset[str]:
-    """Return the words of a program's `--help`, or none if that fails. `_stamp` only keys the cache."""
+def _read_version(program: Path, _stamp: tuple[int, ...]) -> LlamaVersion:
     try:
-        return parse_help(run_listing(build_command(program, "--help")))
+        return parse_version(run_listing(build_command(program, "--version"), with_stderr=True))
     except OSError:
-        return frozenset()
-
-
-def parse_help(help_text: str) -> frozenset[str]:
-    """Return the words of a build's help, which include its flags and their possible values."""
-    return frozenset(re.findall(r"[\w-]+", help_text))
+        return LlamaVersion()
 
 
 def file_stamp(file: Path) -> tuple[int, ...]:
@@ -271,6 +202,10 @@ def _inspect_program(program: Path, _stamp: tuple[int, ...]) -> LlamaBuild:
 
     The result is cached by the file's `_stamp`, but only in memory: cards and drivers may change between processes.
     """
+    version = read_version(program)
+    if version.is_too_old:
+        age = f"is {version.name}, which is" if version.number else "is"
+        return LlamaBuild(program, fault=f"{program} {age} older than b{OLDEST_BUILD}, so exo can only host it")
     try:
         output = run_listing(build_command(program, "--list-devices"))
     except OSError as error:
@@ -283,26 +218,6 @@ def _inspect_program(program: Path, _stamp: tuple[int, ...]) -> LlamaBuild:
     ]
     # Accelerators such as BLAS have no memory.
     return LlamaBuild(program, tuple(device for device in devices if device.memory_bytes))
-
-
-def _inspect_wheel() -> LlamaBuild | None:
-    """Return the xllamacpp wheel's build with its GPUs, or None if the wheel is not installed."""
-    if (spec := find_spec("xllamacpp")) is None:
-        return None
-    if sys.platform == "darwin":  # Listing a Metal device may compile its shaders, which can outlast the timeout.
-        return LlamaBuild(program=None, devices=(LlamaDevice("MTL0", "Apple GPU", memory_bytes=0, free_bytes=0),))
-    return _list_wheel_devices(file_stamp(Path(spec.origin or "")))
-
-
-@lru_cache(maxsize=2)
-def _list_wheel_devices(_stamp: tuple[int, ...]) -> LlamaBuild:
-    """List the wheel's GPUs in a subprocess, whose last line of output is JSON. `_stamp` only keys the cache."""
-    try:
-        last_line = run_listing(WHEEL_LIST_COMMAND).strip().rpartition("\n")[2]
-        rows = json.loads(last_line)
-    except (OSError, ValueError) as error:
-        return LlamaBuild(None, fault=f"the xllamacpp wheel cannot list its devices: {error}")
-    return LlamaBuild(None, tuple(LlamaDevice(**row) for row in rows))
 
 
 def run_listing(argv: Sequence[str], *, with_stderr: bool = False) -> str:

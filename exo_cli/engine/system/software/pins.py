@@ -14,7 +14,6 @@ PINNED_VERSIONS = {
     "mlx-lm": "0.32.2",
     "mlx-vlm": "0.8.6",
     "pynng": "0.9.0",
-    "xllamacpp": "2026.10.11549",
 }
 """As in `pyproject.toml`."""
 

@@ -37,7 +37,7 @@ def test_12_gb_card_gets_the_cache_pinned_ram_a_large_batch_and_the_head(context
     assert shard.offload.batch_tokens >= 1024
     assert shard.offload.defaults_to_mtp
     assert shard.offload.prompt_cache_bytes
-    arguments = " ".join(server_arguments(plan_settings(instance, shard, tmp_path), ["--load-mode", "--lazy-mode"]))
+    arguments = " ".join(server_arguments(plan_settings(instance, shard, tmp_path)))
     assert f"--moe-cache-mib {shard.offload.expert_cache_bytes >> 20} " in arguments
     assert "--load-mode none" in arguments
 

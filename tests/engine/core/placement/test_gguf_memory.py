@@ -4,7 +4,6 @@ import os
 import re
 import subprocess
 import tempfile
-from pathlib import Path
 
 import pytest
 
@@ -15,7 +14,6 @@ from exo_cli.engine.core.placement.offload import GPU_LIBRARY_BYTES, HOST_MARGIN
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.inference.llamacpp.settings import plan_settings, server_arguments
 from exo_cli.engine.store.inventory import read_gguf
-from exo_cli.engine.system.software.llama_server import file_stamp, read_help_words
 from tests.engine.inference.llamacpp_env import require_lavapipe_env
 from tests.support.builders import make_state
 from tests.support.machines import DEVICE_MARGIN_BYTES, GIB, MIB, make_card_device, make_machine
@@ -112,14 +110,12 @@ def test_reservations_cover_the_cache_of_every_pass(name, card_gib, tmp_path):
     batch_tokens = 64 if card_gib else 512  # Inkling's masks must fit in one of lavapipe's buffers.
     command = PlaceInstance(model_card=card, engine="llamacpp", context_tokens=8192, batch_tokens=batch_tokens)
     instance = plan_placement(make_state(nodes={"a": make_machine("a", 128, *devices)}), command).to_instance("x")
-    compare_reservations(instance, path, options=["--load-mode"])
+    compare_reservations(instance, path)
 
 
-def compare_reservations(instance, path, max_ratio=1.15, options=()):
+def compare_reservations(instance, path, max_ratio=1.15):
     [shard], card, kv_bits = instance.shards, instance.model_card, instance.kv_bits
-    program = Path(require_lavapipe_env()["EXO_LLAMA_SERVER"])
-    options = {*options, *read_help_words(program, file_stamp(program)) & {"--load-mode"}}
-    reported = report_buffers(server_arguments(plan_settings(instance, shard, path), options))
+    reported = report_buffers(server_arguments(plan_settings(instance, shard, path)))
 
     assert reported.keys() == {"Host", *(each.llamacpp_name for each in shard.devices)}
     for each in shard.devices:

@@ -1,4 +1,4 @@
-"""Both llama.cpp backends in real runner processes: plans, failures, clean-up, images and grammars."""
+"""llama.cpp in real runner processes: plans, failures, clean-up, images and grammars."""
 
 import base64
 import io
@@ -7,7 +7,6 @@ import random
 import re
 import shlex
 import signal
-import sys
 from collections import Counter
 from pathlib import Path
 
@@ -24,7 +23,6 @@ from exo_cli.engine.runner.protocol import Assign, Done, Generate, Load, Memory,
 from tests.e2e.cluster import filter_alive, filter_by_argument, wait_until
 from tests.engine.inference.llamacpp.random_gguf import IMAGE_TOKENS, write_model, write_projector
 from tests.engine.inference.llamacpp_env import (
-    BACKEND_ENVS,
     require_lavapipe_env,
     require_llama_server_env,
     wrap_program,
@@ -32,7 +30,6 @@ from tests.engine.inference.llamacpp_env import (
 from tests.engine.runner.child_harness import RunnerProcess, make_instance
 
 pytestmark = pytest.mark.long
-both_backends = pytest.mark.parametrize("backend", BACKEND_ENVS)
 CONTEXT = 256
 PROJECTOR_DEVICE = re.compile(r"(?:CLIP|mtmd_backends:) using (\w+) backend")
 PLAN = OffloadPlan(cache_tokens=2 * CONTEXT, n_slots=2, batch_tokens=64)
@@ -127,16 +124,15 @@ def test_plan_without_devices_touches_no_gpu_and_keeps_experts_mapped(tmp_path):
 
 
 @pytest.mark.numerics
-@both_backends
 @pytest.mark.parametrize("batch_tokens", [64, 512], ids=["cancelled", "chunked"])
-def test_prefill_pauses_for_another_clients_stream_and_keeps_its_result(backend, batch_tokens, tmp_path):
+def test_prefill_pauses_for_another_clients_stream_and_keeps_its_result(batch_tokens, tmp_path):
     context, n_batches, results = 16384, 180, []
     model = write_model(tmp_path / "m.gguf", layers=4, context=context, is_ascii=True)
     plan = OffloadPlan(cache_tokens=2 * context, n_slots=4, batch_tokens=batch_tokens, prompt_cache_bytes=64 << 20)
     text = "".join(random.Random(0).choices("cdefgh", k=64 * n_batches))
     stream = ChatParams(messages=(ChatMessage(role="user", content="x"),), logit_bias=((ord("x"), 100),))
     for is_shared in (False, True):
-        with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
+        with RunnerProcess(env=require_llama_server_env()) as runner:
             start(runner, model, layers=4, plan=plan, context=context, draft="none")
             if is_shared:
                 runner.send(Generate(task_id="stream", params=stream))
@@ -150,11 +146,10 @@ def test_prefill_pauses_for_another_clients_stream_and_keeps_its_result(backend,
     assert (len(actual), actual) == (4, pytest.approx(expected, abs=0.02))
 
 
-@both_backends
-def test_quantized_cache_is_smaller_and_nearly_exact(backend, model):
+def test_quantized_cache_is_smaller_and_nearly_exact(model):
     results = {}
     for kv_bits in (None, 8, 4):
-        with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
+        with RunnerProcess(env=require_llama_server_env()) as runner:
             memory = start(runner, model, kv_bits=kv_bits)
             [entry] = generate(runner, top_logprobs=0, sampling={"max_tokens": 1}, logit_bias=((ord("a"), 100),))[2]
             results[kv_bits] = memory.cache_bytes, entry.logprob
@@ -166,7 +161,6 @@ def test_quantized_cache_is_smaller_and_nearly_exact(backend, model):
 # Failures and clean-up
 
 
-@both_backends
 @pytest.mark.parametrize(
     ("old", "new", "defect", "cause"),
     [
@@ -174,9 +168,9 @@ def test_quantized_cache_is_smaller_and_nearly_exact(backend, model):
         (b"gpt-2", b"gpt-x", "old_llamacpp", "unknown pre-tokenizer type: 'gpt-x'"),
     ],
 )
-def test_failed_load_reports_its_cause(backend, model, tmp_path, old, new, defect, cause):
+def test_failed_load_reports_its_cause(model, tmp_path, old, new, defect, cause):
     (broken := tmp_path / "m.gguf").write_bytes(model.read_bytes().replace(old, new))
-    with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
+    with RunnerProcess(env=require_llama_server_env()) as runner:
         send_load(runner, broken)
         failed = runner.wait_for_status("RunnerFailed")
     assert failed.defect == defect
@@ -186,10 +180,11 @@ def test_failed_load_reports_its_cause(backend, model, tmp_path, old, new, defec
 @pytest.mark.parametrize(
     ("script", "defect", "message"),
     [
-        ("echo --model", "no_backend", "is unsupported (it has no --threads): install llama.cpp b"),
+        ("echo --model", "no_backend", "has no --threads: run exo engine install"),
+        ("echo 'version: 9222 (3c585b3)'", "no_backend", "has no llama.cpp b12651 or later: run exo engine install"),
         ("echo 'libcuda.so.1: no such file' >&2; exit 127", "no_backend", "libcuda.so.1: no such file"),
-        ('[ "$1" = --help ] || kill -9 $$; real "$@"', None, "llama-server was killed by signal 9"),
-        ('real "$@" $([ "$1" = --help ] || echo --device CUDA9)', None, "invalid device: CUDA9"),
+        ('[ "$1" != --host ] || kill -9 $$; real "$@"', None, "llama-server was killed by signal 9"),
+        ('real "$@" $([ "$1" != --host ] || echo --device CUDA9)', None, "invalid device: CUDA9"),
     ],
 )
 def test_unusable_program_fails_the_load(model, tmp_path, script, defect, message):
@@ -202,14 +197,14 @@ def test_unusable_program_fails_the_load(model, tmp_path, script, defect, messag
 
 def test_cause_is_found_although_the_first_start_loses_its_log(model, tmp_path):
     (broken := tmp_path / "m.gguf").write_bytes(model.read_bytes().replace(b"gpt-2", b"gpt-x"))
-    script = '[ "$1" != --help ] && mkdir "$0.ran" 2>/dev/null && exec >/dev/null 2>&1; real "$@"'
+    script = '[ "$1" = --host ] && mkdir "$0.ran" 2>/dev/null && exec >/dev/null 2>&1; real "$@"'
     with RunnerProcess(env=wrap_program(tmp_path, require_llama_server_env(), script)) as runner:
         send_load(runner, broken)
         assert "unknown pre-tokenizer type" in runner.wait_for_status("RunnerFailed").error_message
 
 
 def test_stop_cancels_a_load_that_hangs(model, tmp_path):
-    script = '[ "$1" = --help ] || sleep 600; real "$@"'
+    script = '[ "$1" != --host ] || sleep 600; real "$@"'
     with RunnerProcess(env=wrap_program(tmp_path, require_llama_server_env(), script)) as runner:
         send_load(runner, model)
         wait_until(lambda: filter_by_argument(psutil.Process(runner.pid).children(recursive=True), "600"), "the server")
@@ -219,9 +214,8 @@ def test_stop_cancels_a_load_that_hangs(model, tmp_path):
         wait_for_cleanup(*descendants)
 
 
-@both_backends
-def test_killed_runner_leaves_no_process_or_socket(backend, model):
-    with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
+def test_killed_runner_leaves_no_process_or_socket(model):
+    with RunnerProcess(env=require_llama_server_env()) as runner:
         memory = start(runner, model)
         processes, folder = find_descendants(runner)
         assert memory.resident_bytes > 0.9 * sum(
@@ -266,20 +260,11 @@ def test_server_that_is_signaled_twice_counts_as_killed(model):
 
 
 @pytest.fixture(scope="module")
-def runners(model):
-    """A runner with a projector for each backend."""
-    started = {}
-    paths = {"projector_path": write_projector(model.with_name("mmproj.gguf"))}
-
-    def get(backend):
-        if backend not in started:
-            started[backend] = RunnerProcess(env=BACKEND_ENVS[backend]())
-            start(started[backend], model, paths=paths)
-        return started[backend]
-
-    yield get
-    for runner in started.values():
-        runner.close()
+def runner(model):
+    """A runner with a projector."""
+    with RunnerProcess(env=require_llama_server_env()) as runner:
+        start(runner, model, paths={"projector_path": write_projector(model.with_name("mmproj.gguf"))})
+        yield runner
 
 
 def make_image(color, image_format="PNG", size=(40, 30), **fields):
@@ -287,18 +272,16 @@ def make_image(color, image_format="PNG", size=(40, 30), **fields):
     return InputImage(data=base64.b64encode(file.getvalue()).decode(), **fields)
 
 
-@both_backends
-def test_request_is_limited_to_the_context_not_the_cache(runners, backend):
+def test_request_is_limited_to_the_context_not_the_cache(runner):
     for images in ((), (make_image("red"),)):
-        done, _, _ = generate(runners(backend), images=images, sampling={"max_tokens": None}, logit_bias=((97, 100),))
+        done, _, _ = generate(runner, images=images, sampling={"max_tokens": None}, logit_bias=((97, 100),))
         assert (done.reason, done.usage.prompt_tokens + done.usage.tokens) == ("length", CONTEXT)
-        assert generate(runners(backend), "x" * CONTEXT, images)[0].code == "context_overflow"
+        assert generate(runner, "x" * CONTEXT, images)[0].code == "context_overflow"
 
 
-@both_backends
-def test_images_reach_the_model_and_are_counted(runners, backend):
+def test_images_reach_the_model_and_are_counted(runner):
     def run(*images, text="hi", **params):
-        return generate(runners(backend), text, images, top_logprobs=0, logit_bias=((97, 100),), **params)
+        return generate(runner, text, images, top_logprobs=0, logit_bias=((97, 100),), **params)
 
     red, blue = make_image("red"), make_image("blue", "WEBP", (1, 1))
     scores = [run(*images)[2][0].logprob for images in ((), (red,), (blue,), (red, blue), (blue, red))]
@@ -309,42 +292,28 @@ def test_images_reach_the_model_and_are_counted(runners, backend):
     assert run(make_image("red", size=(20_000, 1)))[0].error is None
     assert run(red, text="<|end|>")[0].usage.prompt_tokens >= counts[1] + 5, "quoted control tokens stay text"
     assert run(red, sampling={"presence_penalty": 1})[1] == "aaaa"
-    assert generate(runners(backend), images=(red,), json_schema='{"const": "ok"}')[1] == '"ok"'
+    assert generate(runner, images=(red,), json_schema='{"const": "ok"}')[1] == '"ok"'
 
 
-@both_backends
-def test_server_that_manages_its_own_cache_serves_only_the_owner(runners, backend):
-    runner, text = runners(backend), "a secret " * 20
+def test_another_account_reuses_nothing_beside_a_projector(runner):
+    text = "a secret " * 20
     generate(runner, text, (make_image("red"),))
     done, _, _ = generate(runner, text, (make_image("red"),), cache_salt="guest")
-    if b"manages the prefix cache by itself" in runner.errors:
-        assert (done.code, "serves only the owner" in done.error) == ("unsupported", True)
-    else:
-        assert (done.error, done.usage.cached_tokens) == (None, 0)
+    assert (done.error, done.usage.cached_tokens) == (None, 0)
 
 
-@both_backends
-def test_invalid_image_fails_only_a_request_that_requires_it(runners, backend):
+def test_invalid_image_fails_only_a_request_that_requires_it(runner):
     sound = base64.b64encode(b"RIFF\0\0\0\0WAVEfmt ").decode()
-    done, _, _ = generate(runners(backend), images=(InputImage(data=sound),))
+    done, _, _ = generate(runner, images=(InputImage(data=sound),))
     assert (done.code, done.error) == ("bad_request", "the image is not a PNG, JPEG, WebP or GIF file")
-    assert generate(runners(backend), images=(InputImage(data=sound, optional=True),))[0].error is None
+    assert generate(runner, images=(InputImage(data=sound, optional=True),))[0].error is None
 
 
-@both_backends
-def test_invalid_utf8_does_not_fail_a_response(runners, backend):
-    done, text, _ = generate(runners(backend), logit_bias=((0x80, 100),))
+def test_invalid_utf8_does_not_fail_a_response(runner):
+    done, text, _ = generate(runner, logit_bias=((0x80, 100),))
     assert (done.error, text) == (None, "\N{REPLACEMENT CHARACTER}" * 4)
 
 
-MACOS_STACKS = """
-import ctypes, threading
-libc, attributes = ctypes.CDLL(None), ctypes.create_string_buffer(128)
-libc.pthread_attr_init(attributes)
-libc.pthread_attr_setstacksize(attributes, ctypes.c_size_t(512 << 10))
-libc.pthread_setattr_default_np(attributes)
-threading.stack_size(16 << 20)
-"""
 SCHEMA = {
     "type": "object",
     "properties": {
@@ -358,51 +327,34 @@ SCHEMA = {
 
 
 @pytest.mark.parametrize("sampling", [{}, {"temperature": 1.0, "seed": 1, "repetition_penalty": 1.2}])
-def test_program_enforces_a_schema_without_llguidance(runners, sampling):
+def test_program_enforces_a_schema_without_llguidance(runner, sampling):
     """The random model breaks the grammar at nearly every token, also inside characters."""
     options = {"json_schema": json.dumps(SCHEMA), "sampling": {"max_tokens": 150, **sampling}, "top_logprobs": 0}
-    done, text, logprobs = generate(runners("llama-server"), **options)
+    done, text, logprobs = generate(runner, **options)
     assert (done.error, done.reason) == (None, "stop")
     jsonschema_rs.validate(SCHEMA, json.loads(text))
     assert "".join(entry.text for entry in logprobs) == text
     assert done.usage.tokens == len(text.encode()) - [entry.text for entry in logprobs].count("ab")
-    assert generate(runners("llama-server"), **options)[1] == text
+    assert generate(runner, **options)[1] == text
     options["sampling"]["max_tokens"] = 4
-    done, text, _ = generate(runners("llama-server"), **options)
+    done, text, _ = generate(runner, **options)
     assert (done.reason, done.usage.tokens, text) == ("length", 4, '{"')
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="sets glibc's default stack size")
-def test_wheel_enforces_a_deep_schema_with_the_thread_stacks_of_macos(tmp_path):
-    (tmp_path / "sitecustomize.py").write_text(MACOS_STACKS)
-    environment = BACKEND_ENVS["llamacpp"]()
-    environment["PYTHONPATH"] += f":{tmp_path}"
-    chain = {
-        str(index): {"type": "array", "minItems": 1, "items": {"$ref": f"#/d/{index + 1}"}} for index in range(250)
-    }
-    schema = json.dumps({"$ref": "#/d/0", "d": chain | {"250": {"const": "a"}}})
-    with RunnerProcess(env=environment) as runner:
-        start(runner, write_model(tmp_path / "m.gguf"))
-        done, text, _ = generate(runner, json_schema=schema, sampling={"max_tokens": 20})
-    assert (done.error, text) == (None, "[" * 20)
-
-
-@both_backends
-def test_penalties_apply_beside_a_schema(runners, backend):
+def test_penalties_apply_beside_a_schema(runner):
     schema = json.dumps({"type": "string", "pattern": "^[cdef]{4}$"})
     options = {"json_schema": schema, "logit_bias": ((ord("c"), 30),)}
-    assert generate(runners(backend), sampling={"max_tokens": 20}, **options)[1] == '"cccc"'
+    assert generate(runner, sampling={"max_tokens": 20}, **options)[1] == '"cccc"'
     options["json_schema"] = json.dumps({"type": "string", "pattern": "^[cdef]{40}$"})
-    done, text, _ = generate(runners(backend), sampling={"max_tokens": 60, "frequency_penalty": 2}, **options)
+    done, text, _ = generate(runner, sampling={"max_tokens": 60, "frequency_penalty": 2}, **options)
     assert (done.reason, len(json.loads(text))) == ("stop", 40)
     assert 10 < text.count("c") < 30
 
 
-@both_backends
-def test_responses_that_outgrow_the_cache_take_turns(backend, tmp_path):
+def test_responses_that_outgrow_the_cache_take_turns(tmp_path):
     """All four start at once, although the cache holds only two of them to their end."""
     plan = OffloadPlan(cache_tokens=2 * CONTEXT, n_slots=4, batch_tokens=64, prompt_cache_bytes=1 << 20)
-    with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
+    with RunnerProcess(env=require_llama_server_env()) as runner:
         start(runner, write_model(tmp_path / "m.gguf"), plan=plan)
         for name in "wxyz":
             messages, bias = (ChatMessage(role="user", content=name),), ((ord(name), 100),)

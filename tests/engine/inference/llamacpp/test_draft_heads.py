@@ -77,7 +77,6 @@ def test_unusable_head_is_refused(files, draft, options, message):
     [
         ("llamacpp", ("mtp", "eagle3", "dflash")),
         pytest.param("llamacpp", ("mtp-file",), marks=pytest.mark.numerics),
-        pytest.param("llama-server", ("mtp", "mtp-file"), marks=pytest.mark.numerics),
     ],
 )
 def test_head_drafts_and_leaves_the_text_unchanged(files, backend, drafts):

@@ -15,7 +15,7 @@ from exo_cli.engine.core.tasks import EmbeddingParams, TokenInput
 from exo_cli.engine.runner.protocol import Assign, Generate, Load, Warmup
 from exo_cli.engine.store.inventory import read_capabilities, read_gguf
 from tests.engine.inference.llamacpp.random_gguf import write_pooled_model
-from tests.engine.inference.llamacpp_env import BACKEND_ENVS
+from tests.engine.inference.llamacpp_env import require_llama_server_env
 from tests.engine.runner.child_harness import RunnerProcess
 from tests.models.nodes import peak_rss_bytes
 from tests.support.builders import make_state
@@ -32,9 +32,9 @@ def make_request(file, engine="auto"):
 
 
 @contextmanager
-def start(file, backend, *, forks=True):
+def start(file, *, forks=True):
     instance = plan_request(STATE, make_request(file)).to_instance("i")
-    with RunnerProcess(env=BACKEND_ENVS[backend](), forks=forks) as runner:
+    with RunnerProcess(env=require_llama_server_env(), forks=forks) as runner:
         runner.send(Assign(instance=instance, runner_id=instance.shards[0].runner_id, threads=1))
         runner.send(Load(model_path=str(file)), Warmup())
         runner.wait_for_status("RunnerReady")
@@ -68,13 +68,12 @@ def test_reranker_that_needs_token_types_is_refused(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("backend", ["llamacpp", pytest.param("llama-server", marks=pytest.mark.numerics)])
 @pytest.mark.parametrize(
     "kind", [*KINDS[::3], *(pytest.param(kind, marks=pytest.mark.numerics) for kind in KINDS[1:3])]
 )
-def test_inputs_are_independent_and_truncated_to_the_context(kind, backend, tmp_path):
+def test_inputs_are_independent_and_truncated_to_the_context(kind, tmp_path):
     options = {"query": "which one? " * 20} if "reranker" in kind else {}
-    with start(write_pooled_model(tmp_path / "m.gguf", kind), backend) as (runner, _):
+    with start(write_pooled_model(tmp_path / "m.gguf", kind)) as (runner, _):
         together = embed(runner, TEXTS, truncate=True, **options)
         alone = np.concatenate([read_vectors(embed(runner, (text,), truncate=True, **options)) for text in TEXTS])
         assert embed(runner, TEXTS, **options).code == "context_overflow"
@@ -85,11 +84,10 @@ def test_inputs_are_independent_and_truncated_to_the_context(kind, backend, tmp_
 
 
 @pytest.mark.numerics
-@pytest.mark.parametrize("backend", BACKEND_ENVS)
 @pytest.mark.parametrize("kind", KINDS)
-def test_reservation_covers_a_full_context(kind, backend, tmp_path):
+def test_reservation_covers_a_full_context(kind, tmp_path):
     file = write_pooled_model(tmp_path / "m.gguf", kind, hidden=256, context=4096, vocab_size=60000)
-    with start(file, backend, forks=False) as (runner, instance):
+    with start(file, forks=False) as (runner, instance):
         done = embed(runner, ("x" * 5000,), truncate=True, query="y" if "reranker" in kind else None)
         process = psutil.Process(runner.pid)
         peak_bytes = sum(map(peak_rss_bytes, (process, *process.children(recursive=True))))

@@ -1,4 +1,4 @@
-"""Prompt lookup as llama.cpp's default: logprobs, and builds that lack it."""
+"""Prompt lookup as llama.cpp's default: logprobs, images and concurrent streams."""
 
 import json
 
@@ -7,10 +7,10 @@ import pytest
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.runner.protocol import Assign, Generate, Load, Warmup
-from tests.engine.inference.llamacpp.random_gguf import write_hybrid_model, write_model, write_projector
-from tests.engine.inference.llamacpp.test_backends import PLAN, generate, make_image, send_load, start
+from tests.engine.inference.llamacpp.random_gguf import write_hybrid_model, write_projector
+from tests.engine.inference.llamacpp.test_backends import PLAN, generate, make_image, start
 from tests.engine.inference.llamacpp.test_draft_heads import place
-from tests.engine.inference.llamacpp_env import BACKEND_ENVS, require_llama_server_env, wrap_program
+from tests.engine.inference.llamacpp_env import require_llama_server_env
 from tests.engine.inference.smollm import LAYERS, gguf_file
 from tests.engine.runner.child_harness import RunnerProcess
 
@@ -21,11 +21,10 @@ PROMPT = f"{SENTENCE} {SENTENCE} {SENTENCE} The quick"
 
 
 @pytest.mark.model
-@pytest.mark.parametrize("backend", ["llamacpp", pytest.param("llama-server", marks=pytest.mark.numerics)])
-def test_every_token_has_logprobs_although_it_could_be_drafted(backend):
+def test_every_token_has_logprobs_although_it_could_be_drafted():
     sampling = {"max_tokens": 30}
     schema = json.dumps({"const": SENTENCE})
-    with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
+    with RunnerProcess(env=require_llama_server_env()) as runner:
         start(runner, gguf_file(), layers=LAYERS, **DEFAULTS)
         drafted, drafted_text, _ = generate(runner, PROMPT, raw=True, sampling=sampling)
         done, text, logprobs = generate(runner, PROMPT, raw=True, sampling=sampling, top_logprobs=2)
@@ -42,21 +41,20 @@ def test_every_token_has_logprobs_although_it_could_be_drafted(backend):
 @pytest.mark.numerics
 def test_a_repeated_phrase_starts_no_draft():
     prompt = "Repeat this sentence exactly: The quick brown fox jumps over the lazy dog."
-    with RunnerProcess(env=BACKEND_ENVS["llamacpp"]()) as runner:
+    with RunnerProcess(env=require_llama_server_env()) as runner:
         start(runner, gguf_file(), layers=LAYERS, **DEFAULTS)
         done, text, _ = generate(runner, prompt, sampling={"max_tokens": 12})
     assert "quick brown fox jumps over" in text
     assert done.usage.draft_tokens == 0
 
 
-@pytest.mark.parametrize("backend", BACKEND_ENVS)
-def test_lookup_keeps_the_text_of_a_recurrent_model_after_an_image_and_in_concurrent_streams(tmp_path, backend):
+def test_lookup_keeps_the_text_of_a_recurrent_model_after_an_image_and_in_concurrent_streams(tmp_path):
     files = {"model": write_hybrid_model(tmp_path / "model.gguf", has_good_head=True)}
     projector = write_projector(tmp_path / "projector.gguf")
     texts, usages = {}, []
     for draft in ("none", None):
         instance = place(files, draft, context_tokens=1024)
-        with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
+        with RunnerProcess(env=require_llama_server_env()) as runner:
             runner.send(Assign(instance=instance, runner_id=instance.shards[0].runner_id, threads=1))
             runner.send(Load(model_path=str(files["model"]), projector_path=str(projector)))
             runner.send(Warmup())
@@ -74,12 +72,3 @@ def test_lookup_keeps_the_text_of_a_recurrent_model_after_an_image_and_in_concur
     assert usages[-5].accepted_draft_tokens, "the answer about the image had no drafts"
     assert texts[None] == texts["none"]
     assert 0 < sum(usage.accepted_draft_tokens for usage in usages) < sum(usage.draft_tokens for usage in usages)
-
-
-def test_old_program_serves_without_lookup_and_says_so(tmp_path):
-    script = 'case "$*" in --help) real --help | grep -v -e --spec- ;; *--spec-*) exit 1 ;; *) real "$@" ;; esac'
-    with RunnerProcess(env=wrap_program(tmp_path, require_llama_server_env(), script)) as runner:
-        send_load(runner, write_model(tmp_path / "m.gguf"), **DEFAULTS)
-        runner.send(Warmup())
-        runner.wait_for_status("RunnerReady")
-    assert b"runs without speculative decoding" in runner.errors

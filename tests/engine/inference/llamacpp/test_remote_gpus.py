@@ -11,7 +11,7 @@ from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.llamacpp.program import disables_kv_rows
 from exo_cli.engine.inference.llamacpp.rpc.engine import list_remote_gpus, require_enough_scratch
 from exo_cli.engine.inference.llamacpp.settings import plan_settings
-from exo_cli.engine.system.software.llama_server import file_stamp, read_help_words
+from exo_cli.engine.system.software.llama_version import LlamaVersion
 from tests.support.builders import make_state
 from tests.support.fake_llama_rpc import write_dated_program
 from tests.support.machines import make_card_device, make_machine, plan_real_model
@@ -44,23 +44,21 @@ def place(*gpu_names, **options):
         (13520, ("CUDA0", "MTL0"), 1, True),
     ],
 )
-def test_kv_rows(tmp_path, build, gpu_names, n_slots, is_disabled):
+def test_kv_rows(build, gpu_names, n_slots, is_disabled):
     instance = place(*gpu_names)
     settings = plan_settings(instance, instance.shards[0], Path("m"))
     settings = replace(settings, plan=settings.plan.model_copy(update={"n_slots": n_slots}))
-    program = write_dated_program(tmp_path, build, reported_number=1)
-    options = read_help_words(program, file_stamp(program))
-    assert disables_kv_rows(program, options, settings, list_remote_gpus(instance)) == is_disabled
+    assert disables_kv_rows(LlamaVersion(build), settings, list_remote_gpus(instance)) == is_disabled
 
 
 @pytest.mark.parametrize(("remote_gpu", "kv_bits"), [("MTL0", None), ("CUDA0", 8)])
 def test_split_that_could_overrun_a_remote_gpu_waits_for_an_upgrade(tmp_path, remote_gpu, kv_bits):
     instance = place("Vulkan0", remote_gpu, kv_bits=kv_bits)
-    old_program = write_dated_program(tmp_path, 12651, reported_number=12651)
+    old_program = write_dated_program(tmp_path, 12651)
     with pytest.raises(
         EngineError, match=f"wrong text on another node's {remote_gpu}: run exo engine install"
     ) as caught:
         require_enough_scratch(old_program, instance)
     assert caught.value.cause is FailureCause.INSTALLATION  # The master retries after such a failure.
     require_enough_scratch(old_program, place(remote_gpu, "Vulkan0", kv_bits=kv_bits))
-    require_enough_scratch(write_dated_program(tmp_path, 13520, reported_number=1), instance)
+    require_enough_scratch(write_dated_program(tmp_path, 13520), instance)

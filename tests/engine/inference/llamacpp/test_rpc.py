@@ -387,6 +387,6 @@ def test_open_ports_need_the_opt_in(monkeypatch, tmp_path):
     engine.require_protection()
     for trusts in (False, True):
         facts = llama_rpc.probe_rpc(write_build(tmp_path), trusts_local_users=trusts)
-        assert (facts.build, facts.commit, facts.is_exposed) == ("b9222", "3c585b3", not trusts)
+        assert (facts.build, facts.commit, facts.is_exposed) == ("b13520", "3c585b3", not trusts)
     (tmp_path / "rpc-server").unlink()
     assert llama_rpc.probe_rpc(tmp_path / "llama-server", trusts_local_users=True) is None

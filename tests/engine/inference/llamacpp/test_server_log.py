@@ -15,7 +15,7 @@ from exo_cli.engine.inference.llamacpp.server_log import (
     load_error,
 )
 from exo_cli.engine.runner.native_errors import classify_native_error
-from tests.engine.inference.llamacpp_env import CONDA_PREFIX
+from tests.engine.inference.llamacpp_env import BUILT_PREFIX
 
 LOAD = """\
 0.00.715 I llama_model_loader: - kv 2: general.description str = never out of memory
@@ -75,11 +75,11 @@ def test_reason_of_an_abort_is_found_on_either_side_of_it(reason, cause, order):
 
 @pytest.mark.long
 def test_reason_survives_the_real_logger_and_abort(tmp_path):
-    program, libraries = tmp_path / "abort", CONDA_PREFIX / "lib"
+    program, libraries = tmp_path / "abort", BUILT_PREFIX / "lib"
     if sys.platform != "linux" or not libraries.is_dir() or not shutil.which("c++"):
         pytest.skip("not run: needs Linux, a C++ compiler and make llama-server")
     source = Path(__file__).parents[3] / "support" / "cuda_abort.cpp"
-    flags = [f"-I{CONDA_PREFIX}/include", f"-L{libraries}", f"-Wl,-rpath,{libraries}", "-lllama-common", "-lggml-base"]
+    flags = [f"-I{BUILT_PREFIX}/include", f"-L{libraries}", f"-Wl,-rpath,{libraries}", "-lllama-common", "-lggml-base"]
     subprocess.run(["c++", "-o", program, source, *flags], check=True)
     servers = [ServerProcess("llama-server", [program, "out of memory"], build_environment(), 0) for _ in range(10)]
     for server in servers:

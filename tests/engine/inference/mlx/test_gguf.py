@@ -86,7 +86,7 @@ def test_probe_reports_mlx_import_failure(tmp_path):
 @pytest.mark.long
 def test_probe_finds_llamacpp_without_mlx(tmp_path):
     (tmp_path / "mlx.py").write_text("raise ImportError('no mlx')")
-    env = {**os.environ, "PYTHONPATH": f"{tmp_path}:{require_llamacpp_env()['PYTHONPATH']}"}
+    env = {**os.environ, "PYTHONPATH": str(tmp_path), **require_llamacpp_env()}
     capabilities = json.loads(
         subprocess.run(build_runner_argv("--probe"), capture_output=True, timeout=60, check=True, env=env).stdout
     )

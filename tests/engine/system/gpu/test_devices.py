@@ -19,8 +19,8 @@ from exo_cli.engine.system.gpu.device_inventory import discover_devices
 from exo_cli.engine.system.machine.host import read_host_id
 from exo_cli.engine.system.machine.memory_monitor import IDLE_QUERY_SECONDS, MemoryMonitor, RunnerProcess
 from exo_cli.engine.system.node_options import CPU_ONLY_ENV, MLX_CARD_ENV, NodeOptions
-from exo_cli.engine.system.software import llama_server
-from exo_cli.engine.system.software.llama_server import LlamaBuild, LlamaDevice, find_llama_server
+from exo_cli.engine.system.software.llama_server import find_llama_server
+from exo_cli.engine.system.software.llama_version import OLDEST_BUILD
 from tests.e2e.cluster import wait_until
 from tests.support.builders import make_instance, make_state
 from tests.support.fake_gpus import GIB, MIB, FakePc, card_uuid, write_llama_server, write_program
@@ -40,7 +40,6 @@ def pc(tmp_path, monkeypatch):
     for name in ("EXO_LLAMA_SERVER", "EXO_EMULATE_GPU", "CUDA_VISIBLE_DEVICES"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("LD_LIBRARY_PATH", str(pc.lib))
-    monkeypatch.setattr(llama_server, "_inspect_wheel", lambda: None)
     return pc
 
 
@@ -88,61 +87,27 @@ def summarize(monitor):
 
 
 @pytest.mark.parametrize(
-    ("setting", "wheel_gpus", "server_gpus", "uses_server"),
+    ("setting", "build", "is_used"),
     [
-        ("auto", None, 0, True),
-        ("auto", 0, 0, False),
-        ("auto", 0, 1, True),
-        ("auto", 1, 1, False),
-        ("wheel", 0, 1, False),
-        ("llama-server", 1, 0, True),
+        ("auto", OLDEST_BUILD, True),
+        ("auto", 1, True),
+        ("auto", OLDEST_BUILD - 1, False),
+        ("llama-server", OLDEST_BUILD, True),
+        ("llama-server", OLDEST_BUILD - 1, False),
+        ("none", OLDEST_BUILD, False),
+        ("wheel", OLDEST_BUILD, True),  # as stored by 0.10.0
     ],
 )
-def test_choice_of_llama_cpp(pc, monkeypatch, setting, wheel_gpus, server_gpus, uses_server):
-    program = write_llama_server(pc.bin, ("BLAS", "OpenBLAS", 0), *[LAVAPIPE] * server_gpus)
-    if wheel_gpus is not None:
-        wheel = LlamaBuild(None, (LlamaDevice("CUDA0", RTX_3060, GIB, GIB),) * wheel_gpus)
-        monkeypatch.setattr(llama_server, "_inspect_wheel", lambda: wheel)
+def test_choice_of_llama_cpp(pc, monkeypatch, setting, build, is_used):
+    program = write_llama_server(pc.bin, ("BLAS", "OpenBLAS", 0), LAVAPIPE, build=build)
     monkeypatch.setenv("EXO_LLAMA_SERVER", setting)
-    expected = program if uses_server else None
+    expected = program if is_used else None
     assert find_llama_server() == expected
-    monkeypatch.setenv("EXO_LLAMA_SERVER", discover_devices(NodeOptions(), pc.root).environment["EXO_LLAMA_SERVER"])
+    inventory = discover_devices(NodeOptions(), pc.root)
+    assert len(inventory.gpus) == is_used
+    monkeypatch.setenv("EXO_LLAMA_SERVER", inventory.environment["EXO_LLAMA_SERVER"])
     monkeypatch.setenv("PATH", "")
     assert find_llama_server() == expected, "a runner follows its node"
-
-
-@pytest.mark.parametrize(("options", "n_cards"), [("--no-mmap", 2), ("--load-mode", 1)], ids=["old", "same card"])
-def test_program_on_path_does_not_displace_a_wheel_that_is_as_good(pc, monkeypatch, options, n_cards):
-    cards = [(f"Vulkan{index + 1}", RTX_3060, 12288) for index in range(n_cards)]
-    write_llama_server(pc.bin, ("Vulkan0", "Intel(R) UHD Graphics 770", 32000), *cards, options=options)
-    wheel = LlamaBuild(None, (LlamaDevice("CUDA0", RTX_3060, GIB, GIB),))
-    monkeypatch.setattr(llama_server, "_inspect_wheel", lambda: wheel)
-    monkeypatch.setenv("EXO_LLAMA_SERVER", "auto")
-    assert find_llama_server() is None
-
-
-@pytest.mark.parametrize("name", ["AMD Ryzen 9 7950X 16-Core Processor (RADV RAPHAEL_MENDOCINO)", "AMD Unknown"])
-def test_integrated_gpu_is_not_a_second_card(pc, monkeypatch, name):
-    pc.set_nvidia(0x01, RTX_3060, 12288, 12000)
-    pc.add_amd(0x0E, 512 * MIB, is_apu=True)
-    write_llama_server(pc.bin, ("Vulkan0", name, 16000), ("Vulkan1", RTX_3060, 12288))
-    wheel = LlamaBuild(None, (LlamaDevice("CUDA0", RTX_3060, GIB, GIB),))
-    monkeypatch.setattr(llama_server, "_inspect_wheel", lambda: wheel)
-    assert discover_devices(NodeOptions(), pc.root).build is wheel
-
-
-@pytest.mark.parametrize(
-    ("system", "wheel_device", "server_device", "has_rpc"),
-    [("linux", "Vulkan0", "CUDA0", False), ("darwin", "MTL0", "MTL0", True)],
-)
-def test_native_backend_or_rpc_breaks_a_tie(pc, monkeypatch, system, wheel_device, server_device, has_rpc):
-    program = write_llama_server(pc.bin, (server_device, "GPU", 12288))
-    if has_rpc:
-        write_program(pc.bin / "ggml-rpc-server", "#!/bin/sh\n")
-    wheel = LlamaBuild(None, (LlamaDevice(wheel_device, "GPU", GIB, GIB),))
-    monkeypatch.setattr(llama_server, "_inspect_wheel", lambda: wheel)
-    monkeypatch.setattr(sys, "platform", system)
-    assert find_llama_server() == program
 
 
 @pytest.mark.parametrize("subcommand", ["serve", "serve-child"])
@@ -175,7 +140,7 @@ def test_configured_program_must_work(pc, script, message):
         write_program(program, f"#!/bin/sh\n{script}\n")
     with pytest.raises(UsageError, match=message):
         discover_devices(NodeOptions(llama_server=str(program)), pc.root)
-    assert discover_devices(NodeOptions(), pc.root).environment == {"EXO_LLAMA_SERVER": "wheel"}
+    assert discover_devices(NodeOptions(), pc.root).environment == {"EXO_LLAMA_SERVER": "none"}
 
 
 def test_cards_without_an_engine_are_idle(pc):

@@ -70,7 +70,7 @@ def test_uv_tool_keeps_extras_and_plugins(install, tmp_path, extra, expected):
 def test_cuda_replaces_only_the_backend_of_the_extra_all(install, tmp_path):
     install("uv", {"url": tmp_path.as_uri()})
     (tmp_path / "uv-receipt.toml").write_text('[tool]\nrequirements = [{name = "exo-cli", extras = ["all"]}]')
-    assert install_command("cuda") == f"uv tool install '{tmp_path}[cuda,llamacpp,multimodal,serve]'"
+    assert install_command("cuda") == f"uv tool install '{tmp_path}[cuda,multimodal,serve]'"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a choice of backends")

@@ -121,5 +121,5 @@ def _resolve_build(state: State, build: str) -> str:
 
 
 def _build_number(build: str) -> int:
-    """Return the number of a build such as `b6500`, or 0 for a commit hash."""
+    """Return the number of a build such as `b13520`, or 0 for a commit hash."""
     return int(build[1:]) if build[0] == "b" and build[1:].isdecimal() and len(build) < 7 else 0

@@ -22,8 +22,7 @@ from exo_cli.engine.inference.llamacpp.settings import limit_spinning, list_serv
 from exo_cli.engine.inference.llamacpp.socket_folder import SocketFolder
 from exo_cli.engine.system.node_options import TRUST_LOCAL_USERS_ENV
 from exo_cli.engine.system.private_ports import has_private_ports, wrap_command
-from exo_cli.engine.system.software.llama_server import find_llama_server, find_rpc_server
-from exo_cli.engine.system.software.llama_version import may_overrun_scratch
+from exo_cli.engine.system.software.llama_server import find_llama_server, find_rpc_server, read_version
 
 
 class RpcServerEngine:
@@ -179,7 +178,7 @@ def require_enough_scratch(program: Path, instance: Instance) -> None:
     The planner avoids such a split, but an earlier release may have placed it, or the build may have been rolled back.
     """
     affected = [name for name in list_remote_gpus(instance) if has_growing_scratch(name, instance.kv_bits)]
-    if affected and may_overrun_scratch(program):
+    if affected and read_version(program).may_overrun_scratch:
         reason = f"this llama.cpp may give wrong text on another node's {affected[0]}"
         remedy = "run exo engine install && exo node restart on each node of the split"
         raise EngineError(f"{reason}: {remedy}", "no_backend", cause=FailureCause.INSTALLATION)
