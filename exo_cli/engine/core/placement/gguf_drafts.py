@@ -3,6 +3,7 @@
 tests/engine/inference/llamacpp/test_draft_heads.py compares the sizes with what llama.cpp reports.
 """
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.cards import ModelCard
@@ -21,7 +22,9 @@ LOOKUP_DRAFT_TOKENS = 12
 Its drafts cannot pause for concurrent streams, where a wrong token costs nearly as much as a right one. Shorter matches
 are mostly chance: five tokens waste three to seven times as many drafts on new text, and speed up an edit no more.
 """
-_MODEL_DRAFT_TOKENS, _BLOCK_DRAFT_TOKENS = 3, 7
+MODEL_DRAFT_TOKENS, _BLOCK_DRAFT_TOKENS = 3, 7
+_MAX_HEAD_BATCH_TOKENS = 512
+"""A model's larger batches save copies of its experts from RAM. Its own head keeps them on the GPU, and needs none."""
 _HEAD_INPUT_COPIES = 3
 """The hidden states that a head reads are in the model's output, in the drafter and in the head's batch."""
 
@@ -52,14 +55,21 @@ def find_draft_head(target: ModelCard, draft: Draft | None) -> DraftHead | None:
 
 def count_draft_tokens(head: DraftHead | None) -> int:
     """Return the longest draft of a head or, with None, of a draft model. Some heads draft a block in one pass."""
-    return _BLOCK_DRAFT_TOKENS if head and head.kind in {"dflash", "dspark"} else _MODEL_DRAFT_TOKENS
+    return _BLOCK_DRAFT_TOKENS if head and head.kind in {"dflash", "dspark"} else MODEL_DRAFT_TOKENS
+
+
+def count_head_batch_tokens(head: DraftHead | None, batch_tokens: int) -> int:
+    """Return the batch of a draft head or, with None, of a draft model, beside a model with `batch_tokens`."""
+    if head is None or head.is_whole_file:
+        return batch_tokens
+    return min(batch_tokens, _MAX_HEAD_BATCH_TOKENS)
 
 
 def count_head_bytes(memory: GgufMemory, head: DraftHead) -> int:
     """Return a draft head's bytes on its device: its KV cache, its inputs and, if it is built in, a compute buffer."""
     unquantized = GgufMemory(memory.card, memory.cache_tokens, memory.n_slots, memory.batch_tokens)
     size = unquantized.cache_bytes(GgufLayer(dense_bytes=0, kv_size=head.kv_size)) + _count_input_bytes(memory, head)
-    return size if head.is_whole_file else size + memory.compute_bytes(has_head=True)
+    return size if head.is_whole_file else size + _size_head(memory, head).compute_bytes(has_head=True)
 
 
 def count_verification_bytes(memory: GgufMemory, head: DraftHead | None) -> int:
@@ -72,8 +82,12 @@ def count_verification_bytes(memory: GgufMemory, head: DraftHead | None) -> int:
         # The draft head's inputs are hidden states of the model, of which llama.cpp keeps several copies.
         size += _HEAD_INPUT_COPIES * _count_input_bytes(memory, head)
         # Add a compute buffer without logits. `has_head` refers to the model's output head, not to the draft head.
-        size += memory.compute_bytes(has_head=False)
+        size += _size_head(memory, head).compute_bytes(has_head=False)
     return size
+
+
+def _size_head(memory: GgufMemory, head: DraftHead) -> GgufMemory:
+    return replace(memory, batch_tokens=count_head_batch_tokens(head, memory.batch_tokens))
 
 
 def _count_input_bytes(memory: GgufMemory, head: DraftHead) -> int:

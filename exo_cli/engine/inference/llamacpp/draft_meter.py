@@ -4,6 +4,7 @@ The server cannot turn drafts off for a comparison. But a step has no draft when
 and such a step shows what a plain one costs at the same depth and load. Every unknown counts in the drafts' favor.
 """
 
+import math
 import threading
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
@@ -13,6 +14,7 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.devices import OffloadPlan
 from exo_cli.engine.core.fallbacks import FallbackKind
+from exo_cli.engine.core.placement.gguf_drafts import MODEL_DRAFT_TOKENS
 from exo_cli.engine.inference.fallbacks import report_fallback
 
 _WINDOW_STEPS = 32
@@ -37,6 +39,7 @@ _LOOKUP = _Criterion(0.95, 64, 1024)
 
 class _Step(NamedTuple):
     milliseconds: float
+    n_tokens: float
     n_drafted: float
     n_accepted: float
 
@@ -46,18 +49,22 @@ class DraftMeter:
 
     def __init__(self, plan: OffloadPlan) -> None:
         self._criterion = _LOOKUP
+        self._max_draft_tokens = math.inf
         if plan.defaults_to_mtp:
             self._criterion = _HEAD_BESIDE_RAM if plan.cpu_expert_layers else _HEAD
+            # A longer draft comes from lookup, which stays if the head is dropped. So it says nothing about the head.
+            self._max_draft_tokens = MODEL_DRAFT_TOKENS
         self._speedups = deque[float](maxlen=self._criterion.max_windows)
         self._lock = threading.Lock()
 
     def record(self, timings: Sequence[Mapping[str, float]]) -> None:
         """Add the cumulative `timings` of each token of one request. The tokens of one step have the same time."""
         steps = list[_Step]()
-        for before, after in pairwise(timings):
-            keys = ("predicted_ms", "draft_n", "draft_n_accepted")
+        step_ends = {timing.get("predicted_ms", 0): timing for timing in timings}
+        for before, after in pairwise(step_ends.values()):
+            keys = ("predicted_ms", "predicted_n", "draft_n", "draft_n_accepted")
             step = _Step(*(after.get(key, 0) - before.get(key, 0) for key in keys))
-            if step.milliseconds > 0:
+            if step.milliseconds > 0 and step.n_drafted <= self._max_draft_tokens:
                 steps.append(step)
         with self._lock:
             for end in range(_WINDOW_STEPS, len(steps) + 1, _WINDOW_STEPS):
@@ -72,9 +79,9 @@ class DraftMeter:
 
 def _estimate_speedup(steps: Sequence[_Step]) -> float:
     """Return the speed of some steps relative to those without a draft. If those are too few, drafts count as free."""
-    n_tokens = sum(1 + step.n_accepted for step in steps)
+    n_tokens = sum(step.n_tokens for step in steps)
     times_by_kind = defaultdict[tuple[float, bool], list[float]](list)
-    for step in steps:  # After a rejection, a recurrent model computes the accepted tokens again.
+    for step in steps:  # After a rejection, a recurrent model computes the accepted tokens again, and gains one more.
         times_by_kind[step.n_drafted, step.n_accepted < step.n_drafted].append(step.milliseconds)
     plain_times = times_by_kind.get((0, False), [])
     if len(plain_times) < _MIN_PLAIN_STEPS:

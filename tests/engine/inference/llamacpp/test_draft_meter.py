@@ -15,14 +15,19 @@ def no_fallbacks(monkeypatch):
     monkeypatch.setattr(fallbacks, "_fallbacks", {})
 
 
-def measure(requests, **plan):
-    """Return the causes that a meter reports. A request is a list of steps: their milliseconds, drafts and hits."""
+def measure(requests, replays=False, **plan):
+    """Return the causes that a meter reports. A request is a list of steps: their milliseconds, drafts and hits.
+
+    With `replays`, a rejection costs a second pass, as in a recurrent model. That pass also samples a token.
+    """
     meter = DraftMeter(OffloadPlan(cache_tokens=1, n_slots=1, batch_tokens=1, **plan))
     for steps in requests:
         timings = [{"predicted_ms": 0.001}]
         for milliseconds, n_drafted, n_accepted in steps:
             growth = {"predicted_ms": milliseconds, "draft_n": n_drafted, "draft_n_accepted": n_accepted}
-            timings += [{key: timings[-1].get(key, 0) + value for key, value in growth.items()}] * (1 + n_accepted)
+            totals = {key: timings[-1].get(key, 0) + value for key, value in growth.items()}
+            for _ in range(1 + n_accepted + (replays and n_accepted < n_drafted)):
+                timings.append(totals | {"predicted_n": len(timings)})
         meter.record(timings)
     return [fallback.cause for fallback in fallbacks.list_fallbacks()]
 
@@ -35,6 +40,7 @@ def measure(requests, **plan):
         pytest.param([PLAIN, (120, 3, 2)] * 32, 15, None, id="too few steps"),
         pytest.param([(45, 3, 0)] * 64, 16, "1.00", id="only wrong drafts"),
         pytest.param([(45, 3, 2)] * 64, 16, None, id="no step to compare with"),
+        pytest.param([(45, 3, 0), COPIED] * 64, 16, "1.00", id="only lookup's drafts are right"),
         pytest.param([PLAIN] * 64, 16, "1.00", id="a head that never drafts"),
         pytest.param([PLAIN, (45, 3, 2), (45, 3, 2), (900, 3, 2)] * 16, 16, None, id="other prefills"),
         pytest.param([PLAIN], 1024, None, id="requests without room for a draft"),
@@ -67,3 +73,9 @@ PROSE, EDIT, CHANCE_MATCHES = [PLAIN] * 64, [PLAIN, COPIED] * 32, ([PLAIN] * 31 
 def test_only_an_overall_loss_of_lookup_is_reported(requests, speedup):
     expected = [f"drafts gave at most {speedup} times the speed over 2048 steps"] if speedup else []
     assert measure(requests, defaults_to_lookup=True) == expected
+
+
+def test_token_of_a_replay_counts_for_lookup():
+    steps = ([PLAIN] * 15 + [(70, 12, 0)]) * 4
+    assert measure([steps] * 32, replays=True, defaults_to_lookup=True) == []
+    assert measure([steps] * 32, defaults_to_lookup=True)
