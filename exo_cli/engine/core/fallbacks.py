@@ -39,6 +39,7 @@ class FallbackKind(StrEnum):
     DRAFT_HEAD = "draft_head"
     DRAFTS = "drafts"
     FLOAT16_CACHE = "float16_cache"
+    EXPERT_CACHE = "expert_cache"
 
 
 class Fallback(FrozenModel):
@@ -141,5 +142,12 @@ FALLBACK_TYPES: Final[Mapping[FallbackKind, FallbackType]] = {
     FallbackKind.FLOAT16_CACHE: FallbackType(
         Diagnostic("keeps its KV cache in float32", Hint.advice("another conversion of this model may not overflow")),
         "the cache takes more memory, and it runs without its fastest CPU kernels",
+    ),
+    FallbackKind.EXPERT_CACHE: FallbackType(
+        Diagnostic(
+            "fills its expert cache through the CPU",
+            Hint("exo bench --tune {model}", "tries it with and without the cache, and keeps the faster"),
+        ),
+        "the GPU waits at every layer, so it decodes more slowly than predicted",
     ),
 }

@@ -30,6 +30,7 @@ from exo_cli.engine.system.hardware import probe_node
 from exo_cli.engine.system.home.paths import Paths
 from exo_cli.engine.system.machine.macos_memory import keeps_weights_wired
 from exo_cli.engine.system.machine.memory_monitor import MemoryMonitor, RunnerProcess
+from exo_cli.engine.system.machine.wsl import is_wsl2
 from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.software.build import running_package
 from exo_cli.engine.system.software.llama_rpc import probe_rpc
@@ -98,7 +99,9 @@ class FactsProbe:
         if self._llama_server:
             version = await trio.to_thread.run_sync(read_version, self._llama_server)
             updates["limits_logits"] = True
-            updates |= {"caches_experts_in_graph": version.caches_experts_in_graph, "max_llama_build": version.number}
+            updates["max_llama_build"] = version.number
+            # The card reads the experts from pinned RAM, of which WSL2 may allow only a gigabyte.
+            updates["caches_experts_in_graph"] = version.caches_experts_in_graph and not is_wsl2()
         updates |= {"is_restarting": self.is_restarting, "is_on_demand": self.is_on_demand}
         updates |= {"is_stopping": self._stopping.is_set(), "build": running_package().build}
         return self.speed_probe.add_speeds(facts.model_copy(update=updates))

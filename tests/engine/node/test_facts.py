@@ -9,10 +9,13 @@ from trio.testing import wait_all_tasks_blocked
 
 from exo_cli.engine.core.devices import DeviceReservation
 from exo_cli.engine.core.placement.ledger import Ledger
-from exo_cli.engine.node.facts import FactsReporter
+from exo_cli.engine.node.facts import FactsProbe, FactsReporter
 from exo_cli.engine.system import hardware
+from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.machine import macos_memory, memory_monitor
+from exo_cli.engine.system.node_options import NodeOptions
 from tests.support.builders import make_card, make_instance, make_state
+from tests.support.fake_gpus import write_program
 from tests.support.machines import GIB, make_card_device, make_machine
 
 
@@ -62,6 +65,18 @@ async def test_memory_that_a_neighbor_frees_stays_in_the_budget(nursery, mock_cl
     node.log(make_half_of_pc("b"))
     await wait_all_tasks_blocked()
     assert Ledger(node.replica.state).budget("a") == budget
+
+
+@pytest.mark.parametrize("is_wsl2", [False, True])
+async def test_wsl2_has_too_little_pinned_ram_for_a_default_expert_cache(monkeypatch, tmp_path, is_wsl2):
+    program = write_program(tmp_path / "llama-server", "#!/bin/sh\necho 'version: 13520 (3c585b3)'\n")
+    monkeypatch.setattr("exo_cli.engine.node.facts.is_wsl2", lambda: is_wsl2)
+    monkeypatch.setattr("exo_cli.engine.node.facts.probe_node", lambda *_, **__: make_machine("pc", 64))
+    inventory = SimpleNamespace(gpus=[], caps={}, build=SimpleNamespace(program=program, fault=None), environment={})
+    monkeypatch.setattr("exo_cli.engine.node.facts.discover_devices", lambda _: inventory)
+    options = NodeOptions(on_demand=True)
+    facts = await FactsProbe("pc", options, find_paths(), trio.Event(), has_cluster_secret=False).probe("127.0.0.1:1")
+    assert (facts.max_llama_build, facts.caches_experts_in_graph) == (13520, not is_wsl2)
 
 
 async def test_runner_on_another_machine_causes_no_probe(nursery, mock_clock):

@@ -434,11 +434,19 @@ def find_over_limit(state: State, node_id: str, facts: NodeFacts) -> Iterator[In
 
 
 def count_excess_bytes(state: State, shard: Shard) -> list[int]:
-    """Return by how much the engine's buffers exceed the reservation on each of a shard's GPUs; empty if unreported."""
+    """Return by how much a shard's buffers and the driver's context exceed the reservation on each of its GPUs.
+
+    The list is empty if the engine has not reported its buffers.
+    """
     runner = state.runners.get(shard.runner_id)
     if runner is None or runner.device_bytes is None or len(runner.device_bytes) != len(shard.devices):
         return []
-    return [max(0, size - device.memory_bytes) for device, size in zip(shard.devices, runner.device_bytes, strict=True)]
+    node = state.nodes.get(shard.node_id)
+    driver_bytes = {device.device_id: device.driver_bytes for device in node.facts.devices} if node else {}
+    return [
+        max(0, buffer_bytes + driver_bytes.get(reservation.device_id, 0) - reservation.memory_bytes)
+        for reservation, buffer_bytes in zip(shard.devices, runner.device_bytes, strict=True)
+    ]
 
 
 def spare_cache_bytes(state: State, instance: Instance) -> tuple[int, ...]:

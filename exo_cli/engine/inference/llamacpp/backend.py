@@ -14,7 +14,12 @@ from exo_cli.engine.inference.llamacpp.draft_meter import DraftMeter
 from exo_cli.engine.inference.llamacpp.guidance import Vocabulary
 from exo_cli.engine.inference.llamacpp.images import IMAGE_MARKER, defuse_text, format_marker
 from exo_cli.engine.inference.llamacpp.program import ServerProgram
-from exo_cli.engine.inference.llamacpp.server_log import count_buffer_bytes, find_gpu_shortage, report_load_fallbacks
+from exo_cli.engine.inference.llamacpp.server_log import (
+    count_buffer_bytes,
+    find_gpu_shortage,
+    report_load_fallbacks,
+    report_slow_expert_cache,
+)
 from exo_cli.engine.inference.llamacpp.settings import ServerSettings
 from exo_cli.engine.inference.llamacpp.socket_folder import SocketFolder
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
@@ -81,6 +86,8 @@ class Backend:
         process = self._program.launch(settings, self.folder, self._is_healthy, cancelled)
         load_log = list(process.log)
         report_load_fallbacks(load_log, expects_gpu=not settings.is_cpu_only, speculates=settings.speculates)
+        if settings.plan.lent_cache_bytes and not settings.plan.mapped_bytes:  # The plan counts on the fast mode.
+            report_slow_expert_cache(load_log)
         self.device_bytes = count_buffer_bytes(load_log, list(settings.gpu_layers or ()))
         process.supervise(on_exit)
 

@@ -31,7 +31,12 @@ _NO_GPU = re.compile(r"no usable GPU found")
 _NO_SPECULATION = re.compile(r"speculative decoding not supported|failed to initialize speculative decoding")
 _LINE_PREFIX = re.compile(r"^(?:[\d.]+ )?(?:[EWID] )?(?:srv +)?(?:\w+: )*(?:error loading model: )?(?:/\S+/)?")
 _INFO_LINE = re.compile(r"(?:[\d.]+ )?I ")
-_BUFFER = re.compile(r": +(\S+) +(\w[\w ]* buffer|MoE cache) size = +(\d{1,9}\.\d+) MiB")
+_BUFFER = re.compile(
+    r"\b(?P<function>\w+): +(?P<device>\S+) +(?:\w[\w ]* buffer|MoE cache) size = +(?P<mib>\d{1,9}\.\d+) MiB"
+)
+_NEW_CONTEXT = "constructing llama_context"
+_SHARED_BUFFER = "sharing the compute buffers of the parent context"
+_CACHE_IN_GRAPH = "look up and fill the cache within the graph"
 _MAX_CAUSE_CHARACTERS = 300
 
 
@@ -65,23 +70,46 @@ def report_load_fallbacks(lines: Sequence[str], *, expects_gpu: bool, speculates
             report_fallback(kind, f"llama.cpp says: {_shorten(line)}")
 
 
+def report_slow_expert_cache(lines: Sequence[str]) -> None:
+    """Report a fallback unless a load's log shows that the GPU handles the expert cache without the CPU."""
+    if not any(_CACHE_IN_GRAPH in line for line in lines):
+        cause = "llama.cpp could not pin the experts in RAM, or the GPU cannot read their format there"
+        report_fallback(FallbackKind.EXPERT_CACHE, cause)
+
+
 def count_buffer_bytes(lines: Sequence[str], devices: Sequence[str]) -> tuple[int, ...]:
     """Return the total size of each device's buffers, apart from mapped files, or () if a load's log names none."""
-    other_bytes = dict.fromkeys(devices, 0)
-    compute_bytes = dict.fromkeys(devices, 0)
-    for line in lines:
-        if (match := _BUFFER.search(line)) is None:
-            continue
-        device, kind, size_mib = match.groups()
-        size_bytes = int(float(size_mib) * (1 << 20))
-        if device not in devices:
-            continue
-        if kind == "compute buffer":  # A context may reserve it several times, so only the largest counts.
-            compute_bytes[device] = max(compute_bytes[device], size_bytes)
-        else:
-            other_bytes[device] += size_bytes
-    sizes = tuple(other_bytes[device] + compute_bytes[device] for device in devices)
+    sizes = tuple(_count_device_bytes(lines, device) for device in devices)
     return sizes if any(sizes) else ()
+
+
+def _count_device_bytes(lines: Sequence[str], device: str) -> int:
+    """Sum a device's buffers.
+
+    A model and its draft head each have a context with a compute buffer, unless the head shares the model's. A context
+    logs that buffer when it is created. It logs it again with every later reservation, without saying which context it
+    is, so such a line can only show that the largest has grown.
+    """
+    other_bytes = 0
+    compute_sizes = list[int]()
+    is_new_buffer = True
+    for line in lines:
+        if _NEW_CONTEXT in line:
+            is_new_buffer = True
+        elif _SHARED_BUFFER in line:
+            is_new_buffer = False
+        match = _BUFFER.search(line)
+        if match is None or match["device"] != device:
+            continue
+        size_bytes = int(float(match["mib"]) * (1 << 20))
+        if match["function"] != "sched_reserve":
+            other_bytes += size_bytes
+        elif is_new_buffer:
+            compute_sizes = sorted([*compute_sizes, size_bytes])
+            is_new_buffer = False
+        else:
+            compute_sizes[-1:] = [max([size_bytes, *compute_sizes])]
+    return other_bytes + sum(compute_sizes)
 
 
 def find_gpu_shortage(message: str, lines: Sequence[str]) -> str | None:

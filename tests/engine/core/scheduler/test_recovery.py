@@ -183,7 +183,8 @@ def test_buffers_beyond_the_reservation_are_charged_and_replanned_if_they_do_not
     home = Household(make_card_pc(12))
     first = home.place(model, engine="llamacpp", context_tokens=8192)
     [reserved_bytes] = home.count_gpu_bytes()
-    for status, fields in (("Loaded", {"device_bytes": (reserved_bytes + GIB,)}), ("Ready", {})):
+    excess_bytes = GIB - home.state.nodes["pc"].facts.devices[0].driver_bytes  # The driver's context makes it a GiB.
+    for status, fields in (("Loaded", {"device_bytes": (reserved_bytes + excess_bytes,)}), ("Ready", {})):
         home.report(status, [0], **fields)
     assert Ledger(home.state).count_reserved("pc", "nvidia0") == reserved_bytes + GIB
     home.tick()
@@ -191,7 +192,7 @@ def test_buffers_beyond_the_reservation_are_charged_and_replanned_if_they_do_not
     if is_replaced:
         assert 0 < home.count_gpu_bytes()[0] <= reserved_bytes - GIB
         second = home.instance
-        home.report("Loaded", [0], device_bytes=(home.count_gpu_bytes()[0] + GIB,))
+        home.report("Loaded", [0], device_bytes=(home.count_gpu_bytes()[0] + excess_bytes,))
         home.tick()
         assert home.instance == second
 

@@ -7,12 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from exo_cli.engine.inference import fallbacks
 from exo_cli.engine.inference.llamacpp.process import ServerProcess, build_environment
 from exo_cli.engine.inference.llamacpp.server_log import (
     count_buffer_bytes,
     find_crash_cause,
     find_gpu_shortage,
     load_error,
+    report_slow_expert_cache,
 )
 from exo_cli.engine.runner.native_errors import classify_native_error
 from tests.engine.inference.llamacpp_env import BUILT_PREFIX
@@ -36,6 +38,39 @@ FAILURE = [
 def test_buffers_are_summed_per_device():
     assert count_buffer_bytes(LOAD, ["CUDA0", "CUDA1"]) == (130 << 20, 101 << 19)
     assert count_buffer_bytes(LOAD, ["Vulkan0"]) == ()
+
+
+def reserve(mib):
+    return f"0.01.127 I sched_reserve:      CUDA0 compute buffer size = {mib:8.2f} MiB"
+
+
+CONTEXT = "0.01.100 I llama_context: constructing llama_context"
+SHARING = "0.01.120 I sched_new: sharing the compute buffers of the parent context"
+ENCODER = "0.02.000 I mtmd_context:      CUDA0 compute buffer size =    30.00 MiB"
+
+
+@pytest.mark.parametrize(
+    ("lines", "mib"),
+    [
+        pytest.param([CONTEXT, reserve(900), CONTEXT, reserve(300)], 1200, id="a head's own"),
+        pytest.param([CONTEXT, reserve(900), CONTEXT, SHARING, reserve(900)], 900, id="shared with a head"),
+        pytest.param([CONTEXT, reserve(900), CONTEXT, reserve(300), reserve(950), reserve(300)], 1250, id="grown"),
+        pytest.param([CONTEXT, reserve(900), ENCODER], 930, id="an image encoder's"),
+    ],
+)
+def test_each_compute_buffer_counts_once(lines, mib):
+    assert count_buffer_bytes(lines, ["CUDA0"]) == (mib << 20,)
+
+
+CACHE = "0.01.110 I impl:      CUDA0 MoE cache size =   300.00 MiB for 648.00 MiB of host experts, 0% of the misses"
+IN_GRAPH = "0.01.109 I init_dev: 24 layers: ubatches of up to 8 tokens look up and fill the cache within the graph"
+
+
+@pytest.mark.parametrize(("lines", "kinds"), [([IN_GRAPH, CACHE], []), ([CACHE], ["expert_cache"])])
+def test_expert_cache_outside_the_graph_is_a_fallback(monkeypatch, lines, kinds):
+    monkeypatch.setattr(fallbacks, "_fallbacks", {})
+    report_slow_expert_cache([*LOAD, *lines])
+    assert [fallback.kind for fallback in fallbacks.list_fallbacks()] == kinds
 
 
 def test_load_error_names_the_device_and_ignores_metadata():
