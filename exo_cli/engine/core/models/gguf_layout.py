@@ -177,7 +177,13 @@ class _LayerReader:
             return None
         kv_size = _clamp_untrusted(sum(map(self._count_kv_elements, mtp_layers)))
         is_head_only = not layers[0]  # A file with only a head declares the model's layers, but omits their tensors.
-        return DraftHead(kind="mtp", hidden_size=card.hidden_size, kv_size=kv_size, is_whole_file=is_head_only)
+        return DraftHead(
+            kind="mtp",
+            hidden_size=card.hidden_size,
+            kv_size=kv_size,
+            is_whole_file=is_head_only,
+            n_layers=len(mtp_layers),
+        )
 
     def _read_feature_head(self, tensor_names: Collection[str]) -> DraftHead:
         """Describe an EAGLE-3, DFlash or DSpark draft head, which reads hidden states from the target's layers."""

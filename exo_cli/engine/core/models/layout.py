@@ -157,6 +157,7 @@ class DraftHead(FrozenModel):
         last_input_layer: The last of them, unless it reads the final hidden state.
         kv_size: The cache elements per position of its MTP layers, which have a cache only while they draft.
         is_whole_file: Whether the file holds only the head, and no model.
+        n_layers: How many of a model's last layers it is, unless it is the whole file. Absent before format 12.
     """
 
     kind: Literal["mtp", "eagle3", "dflash", "dspark"]
@@ -165,6 +166,7 @@ class DraftHead(FrozenModel):
     last_input_layer: Size = 0
     kv_size: Size = 0
     is_whole_file: bool = True
+    n_layers: Size = 1
 
 
 class GgufLayout(FrozenModel):

@@ -340,14 +340,26 @@ class _Planner:
         if not can_cache_experts(self._layout, len(assignment.devices), assignment.first_expert_layer):
             return assignment
         [part] = assignment.devices
-        _, gpu_expert_bytes = self._count_gpu_dense_and_expert_bytes(assignment)
+        cached_end = self._find_cached_end(assignment)
+        freed_bytes = self._expert_bytes_before[cached_end] - self._expert_bytes_before[assignment.first_expert_layer]
         spare_bytes = next(size for device, size in gpu_budgets if device == part.device) - part.memory_bytes
         return assignment._replace(
-            first_expert_layer=self._n_layers,
+            first_expert_layer=cached_end,
             devices=(part._replace(memory_bytes=part.memory_bytes + spare_bytes),),
-            expert_cache_bytes=gpu_expert_bytes + spare_bytes,
+            expert_cache_bytes=freed_bytes + spare_bytes,
             lent_cache_bytes=self._count_lent_bytes(part.device),
         )
+
+    def _find_cached_end(self, assignment: _Assignment) -> int:
+        """Return the end of the layers whose experts are cached.
+
+        A model's own draft head cannot use the cache. So its experts stay on the GPU, unless that leaves no cache.
+        """
+        head = self._draft_head
+        if head is None or head.is_whole_file:
+            return self._n_layers
+        head_start = self._n_layers - head.n_layers
+        return head_start if assignment.first_expert_layer < head_start else self._n_layers
 
     def _count_lent_bytes(self, device: Device) -> int:
         """Return the part of a GPU's compute buffer that only large batches need, if the expert cache may borrow it."""

@@ -633,8 +633,8 @@ class SpeedModel:
         """
         if not offload.expert_cache_bytes:
             return 0.0
-        active_bytes = sum(self._active_expert_bytes)
-        expert_bytes = active_bytes + sum(self._inactive_bytes)
+        active_bytes = sum(self._active_expert_bytes[layer] for layer in offload.cpu_expert_layers)
+        expert_bytes = active_bytes + sum(self._inactive_bytes[layer] for layer in offload.cpu_expert_layers)
         cached_share = (offload.expert_cache_bytes + offload.lent_cache_bytes) / expert_bytes
         return math.pow(min(cached_share, _MAX_CACHED_SHARE), math.sqrt(active_bytes / expert_bytes))
 
@@ -736,7 +736,8 @@ class SpeedModel:
         layers_in_ram = (*rank.layers[: len(rank.layers) - reads.n_gpu_layers], *rank.offload.cpu_expert_layers)
         ram_bytes: float = reads.cpu_bytes + sum(self._inactive_bytes[layer] for layer in layers_in_ram)
         if rank.offload.expert_cache_bytes:  # A batch uses all experts, and takes back what it has lent to the cache.
-            ram_bytes = sum(self._active_expert_bytes) + inactive_bytes - rank.offload.expert_cache_bytes
+            ram_bytes = sum(self._active_expert_bytes[layer] + self._inactive_bytes[layer] for layer in layers_in_ram)
+            ram_bytes -= rank.offload.expert_cache_bytes
         upload_seconds = ram_bytes / _UPLOAD_BYTES_PER_SECOND / batch_tokens
         return seconds + reads.cpu_bytes * weights_per_byte / gpu_rate + upload_seconds
 

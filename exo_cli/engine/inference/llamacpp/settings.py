@@ -9,7 +9,12 @@ from exo_cli.engine.core.devices import OffloadPlan
 from exo_cli.engine.core.engines import ENGINES
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.models.layout import DraftHead, Pooling
-from exo_cli.engine.core.placement.gguf_drafts import LOOKUP_DRAFT_TOKENS, count_draft_tokens, find_draft_head
+from exo_cli.engine.core.placement.gguf_drafts import (
+    LOOKUP_DRAFT_TOKENS,
+    count_draft_tokens,
+    count_head_batch_tokens,
+    find_draft_head,
+)
 from exo_cli.engine.core.placement.offload import CPU_BATCH_TOKENS, MAX_SLOTS, SPLIT_CPU_BATCH_TOKENS
 from exo_cli.engine.inference import EngineError
 
@@ -370,6 +375,7 @@ def _speculation_values(settings: ServerSettings) -> dict[str, object]:
     return values | {
         "--spec-draft-model": settings.draft_path,
         "--spec-draft-n-max": count_draft_tokens(settings.draft_head),
+        "--spec-draft-n-ubatch": count_head_batch_tokens(settings.draft_head, settings.plan.batch_tokens),
         "--spec-draft-p-min": settings.min_draft_probability,
         "--spec-draft-threads": settings.threads,
         "--spec-draft-threads-batch": settings.threads,

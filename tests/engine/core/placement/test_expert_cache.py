@@ -33,13 +33,18 @@ def plan(name=QWEN4, *, cards=(12,), ram_gib=64, backend="cuda", is_recent=True,
 def test_12_gb_card_gets_the_cache_pinned_ram_a_large_batch_and_the_head(context_tokens, tmp_path):
     instance = plan(context_tokens=context_tokens).to_instance("x")
     [shard] = instance.shards
-    assert shard.offload.cpu_expert_layers == tuple(range(instance.model_card.n_layers))
+    assert shard.offload.cpu_expert_layers == tuple(range(40))  # The head is layer 40.
     assert shard.offload.batch_tokens >= 1024
     assert shard.offload.defaults_to_mtp
     assert shard.offload.prompt_cache_bytes
     arguments = " ".join(server_arguments(plan_settings(instance, shard, tmp_path)))
     assert f"--moe-cache-mib {shard.offload.expert_cache_bytes >> 20} " in arguments
     assert "--load-mode none" in arguments
+    assert "--spec-draft-n-ubatch 512 " in arguments
+
+
+def test_head_that_does_not_draft_leaves_its_room_to_the_cache():
+    assert plan(draft="none").shards[0].offload.cpu_expert_layers == tuple(range(41))
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,8 @@
 
 llama.cpp's `--moe-cache-fit` makes the same choices from the memory that is free at that moment. These differ:
 
-- It takes the largest batch that costs at most half of the cache. Here the speed model chooses, because a draft head's
-  buffers grow with the batch too, and are never lent to the cache.
+- It takes the largest batch that costs at most half of the cache. Here the speed model chooses.
+- It leaves the experts of an MTP head in RAM, where the CPU computes them. Here they stay on the card.
 - It caches on any number of GPUs of any kind. Here the default is one CUDA card: others wait for the host at every
   layer, and several cards hold most of the experts anyway.
 - Without 4 GiB of RAM to spare, it leaves the experts in the mapped file, where the graph cannot read them. Here the
