@@ -16,7 +16,8 @@ from exo_cli.engine.store.llama_builds import InstalledBuilds
 from exo_cli.engine.store.llama_cuda import explain_cuda_mismatch
 from exo_cli.engine.system.gpu.gpus import Gpu
 from exo_cli.engine.system.home.paths import find_paths
-from exo_cli.engine.system.software.llama_server import PINNED_RELEASE, LlamaBuild, find_llama_server
+from exo_cli.engine.system.node_options import NodeOptions
+from exo_cli.engine.system.software.llama_server import DEFAULT_RELEASES, PINNED_RELEASE, LlamaBuild, find_llama_server
 from tests.support.command_lines import add_defaults
 from tests.support.fake_gpus import write_llama_server, write_program
 from tests.support.llama_releases import ReleaseMirror, describe_release, name_archive, pack
@@ -246,7 +247,8 @@ def test_archive_on_disk(exo, mirror, tmp_path):
     ("options", "code", "message"),
     [
         (("--release", "../b1"), ExitCode.USAGE, "not a build tag"),
-        (("--release", "b1"), ExitCode.NOT_FOUND, "b1/release.json does not exist"),
+        (("--release", "b12650"), ExitCode.USAGE, "b12650 is older than b12651"),
+        (("--release", "b12651"), ExitCode.NOT_FOUND, "b12651/release.json does not exist"),
         (("--backend", "metal"), ExitCode.NOT_FOUND, "it has: cpu, vulkan, cuda-12.8, cuda-13.5"),
         (("--mirror", "ftp://127.0.0.1"), ExitCode.USAGE, "expected an https URL"),
         (("--archive", "missing.tar.gz"), ExitCode.NOT_FOUND, "does not exist"),
@@ -274,6 +276,24 @@ def test_configured_program_still_wins(install, monkeypatch):
     monkeypatch.setenv("EXO_LLAMA_SERVER", "none")
     assert "exo node restart --llama-server auto" in install().err
     assert find_llama_server() is None
+
+
+def test_nearest_neighbor_stands_in_for_a_missing_pinned_release(install, mirror):
+    mirror.files.clear()
+    missing = install()
+    assert (missing.code, f"{PINNED_RELEASE}/release.json does not exist" in missing.err) == (ExitCode.NOT_FOUND, True)
+    for tag in DEFAULT_RELEASES[2:]:
+        mirror.publish({name_archive("vulkan", tag): mirror.archives[name_archive("vulkan")]}, tag)
+    assert f"so {DEFAULT_RELEASES[2]} takes its place" in install().err
+    assert find_llama_server().parent.name.startswith(f"{DEFAULT_RELEASES[2]}-vulkan")
+
+
+def test_mac_without_a_metal_device_gets_the_build_unless_it_has_a_better_one(tmp_path, monkeypatch):
+    folder = write_llama_server(tmp_path / "new").parent
+    assert check.check_build(folder, "metal", NodeOptions()) == ["cpu"]
+    monkeypatch.setenv("PATH", str(write_llama_server(tmp_path / "current", ("MTL0", "Apple M1", 5000)).parent))
+    with pytest.raises(check.UnfitBuildError, match="finds no GPU"):
+        check.check_build(folder, "metal", NodeOptions())
 
 
 def test_one_installation_at_a_time(install):

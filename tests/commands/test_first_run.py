@@ -21,7 +21,7 @@ from exo_cli.engine.rpc.handlers.model_search import ModelSearchHandlers
 from exo_cli.engine.store import llama_releases
 from exo_cli.engine.system.gpu.gpus import Gpu
 from exo_cli.engine.system.home.paths import find_paths
-from exo_cli.engine.system.software.llama_server import PINNED_RELEASE
+from exo_cli.engine.system.software.llama_server import DEFAULT_RELEASES, PINNED_RELEASE
 from exo_cli.ui.console import Console
 from tests.support.fake_gpus import write_program
 from tests.support.fake_llama_rpc import write_dated_program
@@ -265,7 +265,9 @@ def link_installed_build(tag, variant="cuda-12.8"):
     folder.with_name("current").symlink_to(folder)
 
 
-@pytest.mark.parametrize(("tag", "n_offers"), [("b12651", 1), (PINNED_RELEASE, 0), ("b99999", 0)])
+@pytest.mark.parametrize(
+    ("tag", "n_offers"), [("b12651", 1), (DEFAULT_RELEASES[-1], 0), (PINNED_RELEASE, 0), ("b99999", 0)]
+)
 def test_older_build_is_offered_its_upgrade_once(household, home, tag, n_offers):
     link_installed_build(tag)
     (home / "state/gpu-setup-declined").touch()  # A no to 0.9.0 was about another release.

@@ -41,7 +41,7 @@ def _test_devices(folder: Path, backend: str, options: NodeOptions) -> list[str]
     assert build is not None, "a named program is found, or raises"
     if build.fault:
         raise FailedError(build.fault)
-    if backend != "cpu" and not build.devices:
+    if not build.devices and _must_find_gpu(backend):
         raise FailedError(_explain_missing_gpu(folder, backend))
 
     inventory = discover_devices(replace(options, llama_server=str(build.program), client=False))
@@ -53,6 +53,14 @@ def _test_devices(folder: Path, backend: str, options: NodeOptions) -> list[str]
         if trial["status"] != "ok":
             raise FailedError(f"the self-test failed on {trial['device']}: {trial['detail']}")
     return ["cpu", *llamacpp_names]
+
+
+def _must_find_gpu(backend: str) -> bool:
+    """A Mac has no other archive. So it may use that one on the CPU, unless its current build drives the GPU."""
+    if backend != "metal":
+        return backend != "cpu"
+    current_build = choose_build(AUTO)
+    return current_build is not None and bool(current_build.devices)
 
 
 def _check_keeps_discrete_gpu(new_inventory: DeviceInventory, options: NodeOptions) -> None:

@@ -14,6 +14,7 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.system.gpu.idle_gpus import EXPOSED_RPC_NOTICE, advise, lacks_nvidia_driver, splits_need_llamacpp
 from exo_cli.engine.system.software.llama_server import (
     AUTO,
+    DEFAULT_RELEASES,
     PINNED_RELEASE,
     find_installed_program,
     find_llama_server,
@@ -75,6 +76,8 @@ class GpuSetup:
     def _is_older(self, build_number: int) -> bool:
         """Whether a build precedes the release on offer. `latest` counts as the pinned one."""
         tag = self._tag if re.fullmatch(r"b[0-9]{1,9}", self._tag) else PINNED_RELEASE
+        if tag == PINNED_RELEASE and f"b{build_number}" in DEFAULT_RELEASES:  # It may have stood in for that.
+            return False
         return build_number < int(tag[1:])
 
     def _may_split(self, state: State) -> bool:

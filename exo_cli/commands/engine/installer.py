@@ -4,7 +4,7 @@ import ctypes
 import platform
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from ctypes.util import find_library
 from functools import partial
 from pathlib import Path
@@ -29,7 +29,13 @@ from exo_cli.engine.store.llama_releases import (
 from exo_cli.engine.system.filesystem.files import create_once
 from exo_cli.engine.system.gpu.gpus import Gpu, list_gpus
 from exo_cli.engine.system.home.paths import ensure_dir, is_missing, path_error
-from exo_cli.engine.system.software.llama_server import AUTO, PINNED_RELEASE, SERVER_NAME, choose_build
+from exo_cli.engine.system.software.llama_server import (
+    AUTO,
+    DEFAULT_RELEASES,
+    PINNED_RELEASE,
+    SERVER_NAME,
+    choose_build,
+)
 
 _SYSTEM_LIBRARIES = {"libgomp.so.1": "libgomp1", "libssl.so.3": "libssl3"}
 """What the Linux builds link but do not include, with the Debian packages that provide it."""
@@ -80,7 +86,7 @@ def _check_system(package: Package) -> None:
     libc, version = platform.libc_ver()
     is_glibc_old = libc == "glibc" and [int(number) for number in version.split(".")[:2]] < [2, 38]
     is_from_ubuntu_24 = package.backend in ("cuda", "rocm") or platform.machine() == "aarch64"
-    if package.tag == PINNED_RELEASE and is_from_ubuntu_24 and is_glibc_old:
+    if package.tag in DEFAULT_RELEASES and is_from_ubuntu_24 and is_glibc_old:
         hint = Hint("exo node restart --llama-server PATH", "uses a build of your own; or upgrade the system")
         raise FailedError(f"{subject} needs glibc 2.38, but this system has {version}", hint)
     libraries = _SYSTEM_LIBRARIES | (_VULKAN_LIBRARIES if package.backend == "vulkan" else {})
@@ -131,9 +137,8 @@ class Installer:
 
         The packages are in the order to try them. Raises NotFoundError if the release has none.
         """
-        self._source = ReleaseSource(tag, mirror, self._console.info)
         backends = _detect_backends() if backend == AUTO else [backend]
-        release_packages = self._source.fetch_packages(backends[0])
+        release_packages = self._fetch_release(tag, mirror, backends[0])
         packages = list[Package]()
         for name in backends:
             # A name is a backend such as `cuda`, or one of its variants such as `cuda-12.8`.
@@ -146,6 +151,22 @@ class Installer:
             message = f"the release {tag} has no {backends[0]!a} build for this machine; it has: {available}"
             raise NotFoundError(message, "exo engine install --help")
         return packages
+
+    def _fetch_release(self, tag: str, mirror: str | None, best_backend: str) -> list[Package]:
+        """Make a release the source, and return its packages. A neighbor stands in for a missing pinned release."""
+        self._source = ReleaseSource(tag, mirror, self._console.info)
+        try:
+            return self._source.fetch_packages(best_backend)
+        except NotFoundError:
+            if tag != PINNED_RELEASE:
+                raise
+            for neighbor in DEFAULT_RELEASES[1:]:
+                self._source = ReleaseSource(neighbor, mirror, self._console.info)
+                with suppress(NotFoundError):
+                    packages = self._source.fetch_packages(best_backend)
+                    self._console.info(f"llama.cpp {tag} is not published, so {neighbor} takes its place")
+                    return packages
+            raise
 
     def select_archive(self, archive: Path) -> Package:
         """Make a local archive the source and return its package. Verify it if its metadata lies beside it."""
@@ -244,6 +265,9 @@ class Installer:
         self._console.progress(f"testing the {package.variant} build")
         device_ids = check_build(folder, package.backend, self._options)
         self._console.success(f"the self-test passed on {', '.join(device_ids)}")
+        if package.backend == "metal" and device_ids == ["cpu"] and not self._options.devices:
+            hint = Hint.advice("update macOS, then restart the node; MLX is not affected")
+            self._console.warning("llama.cpp finds no Metal device, so it will run on the CPU", hint)
 
 
 def _suggest_remedies(packages: Sequence[Package], builds: InstalledBuilds) -> Iterator[str]:

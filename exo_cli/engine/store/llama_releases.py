@@ -22,6 +22,7 @@ from exo_cli import __version__
 from exo_cli.engine.core.errors import BadDataError, FailedError, NotFoundError, UsageError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.store.hub.retry import Retrier, RetryPolicy, TransientError
+from exo_cli.engine.system.software.llama_version import OLDEST_BUILD
 
 METADATA_FILE = "release.json"
 RETRY_POLICY = RetryPolicy()
@@ -146,6 +147,9 @@ class ReleaseSource:
         if tag != _LATEST and not re.fullmatch(r"b[0-9]{1,9}", tag):
             message = f"--release: {tag!a} is not a build tag, which is b and a number, or {_LATEST}"
             raise UsageError(message, "exo engine install --help")
+        if tag != _LATEST and int(tag[1:]) < OLDEST_BUILD:
+            message = f"--release: {tag} is older than b{OLDEST_BUILD}, the oldest build that exo runs"
+            raise UsageError(message, "exo engine install")
         self.tag = tag
         self._log = log
         self._base_url = _validate_mirror(mirror) if mirror else _DOWNLOAD_URL

@@ -24,6 +24,8 @@ _STORED_AUTO = "wheel"
 """Configuration files, remembered options and services from before 0.11 may hold this setting."""
 PINNED_RELEASE = "b13520"
 """The release that `exo engine install` takes by default, so that machines match."""
+DEFAULT_RELEASES = tuple(f"b{int(PINNED_RELEASE[1:]) + offset}" for offset in (0, 1, -1, 2, -2, 3, -3))
+"""That release, then those that stand in for it. llama.cpp tags a commit first, and publishes it only if it builds."""
 LAST_ROCM_RELEASE = "b13468"
 """Later releases have no ROCm build for Linux."""
 CURRENT_LINK = "current"
