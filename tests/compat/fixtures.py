@@ -31,8 +31,8 @@ PLUGIN_ENVIRONMENT = {"PYTHONPATH": str(Path(__file__).with_name("plugin"))}
 EXO = Path(sys.executable).with_name("exo")
 
 
-FORMAT_10_FIELD = re.compile(r"\.is_abandoned$|^\.declarations\.[^\[]+\.revision\.specs$")
-"""What a state of format 10 does not keep: a flag that nothing reads, and the current specs, which it left empty."""
+FORMAT_10_FIELD = re.compile(r"\.is_abandoned$|\.limits_logits$|^\.declarations\.[^\[]+\.revision\.specs$")
+"""What a state of format 10 does not keep: two flags that nothing reads, and the current specs, which it left empty."""
 
 
 def read_fixture_bytes(name, release):

@@ -21,7 +21,7 @@ MIB, GIB = 1 << 20, 1 << 30
 SYSTEM_BYTES, DESKTOP_BYTES = 3 * GIB, 400 * MIB
 """What other programs use of the RAM and of a card."""
 MLX_ENGINES = ("mlx", "mlx-embedding", "mlx-diffusion")
-RPC_BUILD = LlamaRpcFacts(build="b9222")
+RPC_BUILD = LlamaRpcFacts(build="b13400")
 _CPU_THREAD_BYTES_PER_SECOND, _CPU_SPEEDUP = 16e9, 3
 """The probe reads with one thread, and the kernels with all of them."""
 _LLAMACPP_PREFIXES = {"cuda": "CUDA", "rocm": "ROCm", "vulkan": "Vulkan"}
@@ -334,7 +334,7 @@ HOUSEHOLDS = {
 _NODE_CONDITIONS = (ConditionKind.CPU_THROTTLED, ConditionKind.MEMORY_PRESSURE, ConditionKind.PACKAGE_CHANGED)
 _RPC_BUILDS = (
     *[RPC_BUILD] * 8,
-    LlamaRpcFacts(build="b9100"),
+    LlamaRpcFacts(build="b13300"),
     LlamaRpcFacts(build="unknown"),
     LlamaRpcFacts(build=RPC_BUILD.build, is_exposed=True),
     None,

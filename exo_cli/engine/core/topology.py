@@ -122,7 +122,6 @@ class NodeFacts(FrozenModel):
         build: A hash of the source that it runs, which can change while `version` does not.
         is_client: Whether it only sends requests. It then has no backends and does not vote.
         llama_rpc: Whether it can hold a part of a model on the llamacpp engine.
-        limits_logits: Whether its llama.cpp allocates logits for sampled positions, and not for a whole batch.
         caches_experts_in_graph: Whether its llama.cpp runs the expert cache inside the graph, and also caches experts
             in its prefill buffers.
         max_llama_build: The number of its llama.cpp's build, if that reports one. Absent before format 11.
@@ -170,7 +169,6 @@ class NodeFacts(FrozenModel):
     build: str | None = Field(default=None, max_length=64)
     is_client: bool = False
     llama_rpc: LlamaRpcFacts | None = None
-    limits_logits: bool = False
     caches_experts_in_graph: bool = False
     max_llama_build: int | None = Field(default=None, ge=0, lt=1 << 31, exclude_if=is_none)
     threads: int | None = Field(default=None, ge=1)

@@ -98,7 +98,6 @@ class FactsProbe:
         updates["llama_rpc"] = await trio.to_thread.run_sync(probe_llama_rpc)
         if self._llama_server:
             version = await trio.to_thread.run_sync(read_version, self._llama_server)
-            updates["limits_logits"] = True
             updates["max_llama_build"] = version.number
             # The card reads the experts from pinned RAM, of which WSL2 may allow only a gigabyte.
             updates["caches_experts_in_graph"] = version.caches_experts_in_graph and not is_wsl2()

@@ -112,12 +112,19 @@ def _upgrade_format_10(document: JsonObject) -> None:
         upgrade_revisions(declaration, is_snapshot=is_snapshot)
 
 
+def _upgrade_format_11(document: JsonObject) -> None:
+    """Drop a fact that holds for every supported build of llama.cpp."""
+    for holder in (document, *document.get("nodes", {}).values()):
+        holder.get("facts", {}).pop("limits_logits", None)
+
+
 _UPGRADES: Final[Mapping[int, Callable[[JsonObject], None]]] = {
     1: _upgrade_format_1,
     5: _upgrade_format_5,
     8: _upgrade_format_8,
     9: _upgrade_format_9,
     10: _upgrade_format_10,
+    11: _upgrade_format_11,
 }
 
 

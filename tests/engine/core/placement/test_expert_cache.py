@@ -21,7 +21,7 @@ QWEN4 = "qwen4-35b-a3b"
 
 def plan(name=QWEN4, *, cards=(12,), ram_gib=64, backend="cuda", is_recent=True, context_tokens=32768, **options):
     devices = [make_card_device(gib, index).model_copy(update={"backend": backend}) for index, gib in enumerate(cards)]
-    build = {"limits_logits": True, "caches_experts_in_graph": is_recent}
+    build = {"caches_experts_in_graph": is_recent}
     state = make_state(nodes={"a": make_machine("a", ram_gib, *devices).model_copy(update=build)})
     card = with_gguf_layout(*read_real_width_model(name))
     return choose_plan(

@@ -51,6 +51,7 @@ def count_gpu_layers(instance):
 
 @pytest.mark.parametrize("machine", sample_first(MACHINES))
 @pytest.mark.parametrize("name", sample_first(["qwen3-30b-a3b", "gemma4-31b", "gemma4-26b-a4b", "qwen3.6-27b"]))
+@pytest.mark.sweep(9)
 def test_model_gets_the_context_of_an_agent_within_every_pool(machine, name):
     instance = place(machine, name)
     assert instance.engine == "llamacpp"
@@ -83,9 +84,9 @@ def test_card_holds_all_dense_weights_and_as_many_experts_as_fit():
     ("machine", "name", "batch_tokens"),
     [
         ("12+64", "qwen3.6-35b-a3b", 2048),
-        (make_machine("a", 64, make_card_device(17)), "qwen3-30b-a3b", 1024),
-        (make_machine("a", 64, make_card_device(20)), "qwen3-30b-a3b", 512),  # Few experts are in RAM.
-        (make_machine("a", 18, make_card_device(12)), "qwen3-30b-a3b", 512),  # The prompt cache needs the RAM.
+        (make_machine("a", 64, make_card_device(17)), "qwen3-30b-a3b", 2048),
+        (make_machine("a", 64, make_card_device(21.5)), "qwen3-30b-a3b", 512),  # Few experts are in RAM.
+        (make_machine("a", 18, make_card_device(12)), "qwen3-30b-a3b", 1024),  # The prompt cache needs the RAM.
         (make_unified_machine("a", 64, 12, "vulkan"), "qwen3-30b-a3b", 512),
     ],
 )
@@ -106,18 +107,12 @@ def test_lookup_is_the_default(machine, name):
     assert place(machine, name, context_tokens=8192, draft="none").effective_draft == "none"
 
 
-def test_build_that_limits_logits_leaves_their_room_to_experts():
-    """llama.cpp b11549 reports a compute buffer of 368 MiB for this model, batch and context."""
+def test_only_sampled_positions_are_charged_for_logits():
+    """llama.cpp reports a compute buffer of 368 MiB for this model, batch and context."""
     card = with_gguf_layout(*read_real_width_model("qwen3.6-35b-a3b"))
     whole_batch, limited = (GgufMemory(card, 16384, 1, 2048, max_logit_rows=rows) for rows in (None, 13))
     assert 368 * MIB < limited.compute_bytes(has_head=True) < 600 * MIB
     assert whole_batch.compute_bytes(has_head=True) > 4 * 2048 * card.vocab_size
-    n_in_ram = []
-    for limits_logits in (False, True):
-        machine = make_machine("a", 64, make_card_device(12), limits_logits=limits_logits)
-        [shard] = place(machine, "qwen3.6-35b-a3b", context_tokens=16384).shards
-        n_in_ram.append(len(shard.offload.cpu_expert_layers))
-    assert n_in_ram[1] <= n_in_ram[0] - 3
 
 
 @pytest.mark.long

@@ -28,7 +28,7 @@ def test_reservations_cover_the_buffers(name, spare_gib, options, tmp_path):
     card = with_gguf_layout(*read_gguf(path, name))
     dense_gib = sum(layer.dense_bytes for layer in card.gguf_layout.layers) / GIB
     devices = [make_card_device(dense_gib + spare_gib, llamacpp_name="Vulkan0")] if spare_gib else []
-    machine = make_machine("a", 128, *devices, limits_logits=True)
+    machine = make_machine("a", 128, *devices)
     command = PlaceInstance(model_card=card, engine="llamacpp", draft="none", **{"context_tokens": 16384} | options)
     instance = plan_placement(make_state(nodes={"a": machine}), command).to_instance("x")
     compare_reservations(instance, path, options=["--load-mode"])

@@ -23,7 +23,7 @@ from tests.support.machines import (
 )
 from tests.support.tiers import sample_first
 
-RPC = {"llama_rpc": LlamaRpcFacts(build="b9222")}
+RPC = {"llama_rpc": LlamaRpcFacts(build="b13400")}
 
 
 def make_cluster(*machines):
@@ -129,13 +129,13 @@ def test_nodes_on_one_host_gain_nothing_by_splitting():
         [
             (None, "the llama.cpp of b has no RPC server", "exo engine install  # on b"),
             (
-                LlamaRpcFacts(build="b10000"),
-                "upgrade it on a, which has build b9222, while b has b10000",
-                "exo engine install --release b10000  # on a",
+                LlamaRpcFacts(build="b13520"),
+                "upgrade it on a, which has build b13400, while b has b13520",
+                "exo engine install --release b13520  # on a",
             ),
-            (LlamaRpcFacts(build="f5e6915"), "the builds must match, but b has f5e6915 and a has b9222", "on b and a"),
+            (LlamaRpcFacts(build="f5e6915"), "the builds must match, but b has f5e6915 and a has b13400", "on b and a"),
             (LlamaRpcFacts(build="unknown"), "b does not report its build", "exo engine install"),
-            (LlamaRpcFacts(build="b9222", is_exposed=True), "every user of b", "--trust-local-users"),
+            (LlamaRpcFacts(build="b13400", is_exposed=True), "every user of b", "--trust-local-users"),
         ]
     ),
 )
@@ -221,7 +221,7 @@ def test_output_head_stays_on_rank0(name, layers, split, head):
     arguments = server_arguments(plan_settings(instance, instance.shards[0], Path("m"), rpc_endpoints=["127.0.0.1:1"]))
     values = [arguments[arguments.index(flag) + 1] for flag in ("--device", "--tensor-split", "--override-tensor")]
     assert values == ["CUDA0,RPC0", split, head]
-    assert arguments.index("--rpc") < arguments.index("--override-tensor") < arguments.index("--no-mmap")
+    assert arguments.index("--rpc") < arguments.index("--override-tensor") < arguments.index("--load-mode")
 
 
 @pytest.mark.parametrize(("n_nodes", "link", "gain"), [(2, ETHERNET, 1.9), (3, ETHERNET, 1.3), (2, WIFI, 1.9)])

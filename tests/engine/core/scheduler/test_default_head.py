@@ -116,11 +116,8 @@ def test_default_lookup_costs_no_context(ram_gib, name, draft):
 
 
 def test_limited_logits_do_not_trade_a_long_context_on_the_cpu_for_a_short_one_on_a_shared_gpu():
-    old, new = (
-        Household(make_mac("mac", 8, limits_logits=limits_logits)).place("gemma3-4b", engine="llamacpp")
-        for limits_logits in (False, True)
-    )
-    assert new.context_tokens >= old.context_tokens
+    instance = Household(make_mac("mac", 8)).place("gemma3-4b", engine="llamacpp")
+    assert (instance.shards[0].devices, instance.context_tokens > 4096) == ((), True)
 
 
 def test_requested_lookup_stays_although_it_is_slow():

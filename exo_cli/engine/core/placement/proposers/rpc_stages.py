@@ -211,7 +211,7 @@ class StagePlanner:
         usable = tuple((device, budget[device.device_id]) for device in facts.devices if device.device_id in pools)
         # With less reserved, a model would just fit a GPU that shares the RAM, and lose most of its context on the CPU.
         has_only_shared_gpus = {device.shares_ram for device, _ in usable} == {True}
-        limits_logits = facts.limits_logits and not has_only_shared_gpus
+        limits_logits = not has_only_shared_gpus
         return MachineBudget(budget[RAM], usable, budget.get(NODE_LIMIT), limits_logits, facts.caches_experts_in_graph)
 
     def divide(
