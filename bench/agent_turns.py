@@ -25,10 +25,10 @@ import numpy as np
 import psutil
 from gguf import GGMLQuantizationType
 
-from bench.architectures import MODELS_DIR, build_llamacpp
+from bench.architectures import MODELS_DIR
 from bench.gguf_models import post
 from bench.measure import Measurement, median_ratio, relative_spread
-from bench.servers import EXO, count_cpu_seconds, llama_server
+from bench.servers import EXO, build_llamacpp, count_cpu_seconds, llama_server
 from exo_cli.engine.core.models.gguf_header import parse_gguf_metadata
 from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
 from exo_cli.engine.system.home.cluster_files import write_secret

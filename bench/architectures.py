@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from bench.measure import Measurement, median_ratio, relative_spread
 from bench.random_models import RECIPES, RandomModel
-from bench.servers import STREAMS, Server, exo_server
+from bench.servers import STREAMS, Server, build_llamacpp, exo_server
 from bench.throughput import PLAIN, measure_bandwidth
 from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE
 from exo_cli.engine.system.machine.resources import usable_cpu_count
@@ -125,14 +125,6 @@ def measure_row(
             if (phase, workload) == ("decode", WORKLOADS["short"]):
                 share = statistics.median(ours) * model.decode_bytes() / measure_bandwidth()
                 yield Measurement(f"{name}, {column} / memory bandwidth", share)
-
-
-def build_llamacpp(program: str = "llama-batched-bench") -> Path:
-    """Return a llama.cpp program from the build in `LLAMACPP_PREFIX`, or else build it for this CPU, once."""
-    if prefix := os.environ.get("LLAMACPP_PREFIX"):
-        return Path(prefix, "bin", program).resolve()
-    script = Path(__file__).parent.parent / "tools" / "llama-server" / "build.py"
-    return Path(subprocess.check_output([sys.executable, script, program], text=True).strip(), program)
 
 
 def run(

@@ -14,10 +14,9 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from bench.architectures import build_llamacpp
 from bench.gguf_models import start_peer
 from bench.measure import Measurement, median_ratio, relative_spread
-from bench.servers import Server, exo_server
+from bench.servers import Server, build_llamacpp, exo_server
 from bench.throughput import WORDS, make_prompt
 from exo_cli.engine.core.fair_share import MLX_SLOTS
 from exo_cli.engine.inference.mlx.generation.scheduler import INTERLEAVED_CHUNK_TOKENS

@@ -19,10 +19,9 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from bench.architectures import build_llamacpp
 from bench.gguf_models import post
 from bench.measure import Measurement, median_ratio, relative_spread
-from bench.servers import EXO, llama_server
+from bench.servers import EXO, build_llamacpp, llama_server
 from tests.e2e.cluster import wait_until
 from tests.models.model_cache import ModelCache
 from tests.support import prerequisites

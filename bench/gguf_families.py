@@ -18,10 +18,10 @@ from pathlib import Path
 import gguf
 import psutil
 
-from bench.architectures import DECODE_TOKENS, LLAMACPP, MODELS_DIR, ROUNDS, build_llamacpp, stream_times
+from bench.architectures import DECODE_TOKENS, LLAMACPP, MODELS_DIR, ROUNDS, stream_times
 from bench.gguf_models import start_peer
 from bench.measure import Measurement, median_ratio, pin_to_core, relative_spread
-from bench.servers import Server, exo_server
+from bench.servers import Server, build_llamacpp, exo_server
 from bench.throughput import PLAIN
 from bench.widened_models import WIDTHS, write_widened_case
 from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE

@@ -25,9 +25,9 @@ from http.client import HTTPResponse
 from itertools import product
 from pathlib import Path
 
-from bench.architectures import LLAMACPP, build_llamacpp, parse_peer
+from bench.architectures import LLAMACPP, parse_peer
 from bench.measure import Measurement, median_ratio, relative_spread
-from bench.servers import EXO, Completion
+from bench.servers import EXO, Completion, build_llamacpp
 from bench.throughput import measure_bandwidth
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.store.inventory import read_gguf

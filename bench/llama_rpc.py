@@ -3,7 +3,7 @@
 Two network namespaces stand for the machines, so this needs root, and llama.cpp built with RPC in `LLAMACPP_PREFIX` or
 on PATH. `tunnel` rows send the same requests to both
 llama-servers; `exo` rows send them through the node. `BENCH_GGUF` names another model, and `BENCH_ROUNDS` the rounds.
-Use a build for this CPU, as from `tools/llamacpp-native.sh llama-server ggml-rpc-server llama-quantize`: a slow one
+Use a build for this CPU, as from `tools/llama-server/build.py --optimized`: a slow one
 hides the tunnel's cost.
 """
 

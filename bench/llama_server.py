@@ -22,10 +22,9 @@ from typing import NamedTuple
 import numpy as np
 
 from bench.agent_turns import BASELINE, ENGINES, SYSTEM, Side, read_results, start_exo, write_model
-from bench.architectures import build_llamacpp
 from bench.gguf_models import post
 from bench.measure import ROUNDS, Measurement
-from bench.servers import count_cpu_seconds, llama_server
+from bench.servers import build_llamacpp, count_cpu_seconds, llama_server
 from tests.models.model_cache import ModelCache
 
 TARGET, MIXTURE_TARGET, TRIALS = 0.95, 2.0, 2

@@ -18,11 +18,9 @@ from itertools import count
 from pathlib import Path
 
 from bench.agent_turns import BASELINE, ENGINES
-from bench.architectures import build_llamacpp
 from bench.gguf_models import post
 from bench.measure import ROUNDS, Measurement, median_ratio
-from bench.servers import EXO, llama_server
-from tests.engine.inference.llamacpp_env import require_llamacpp_env
+from bench.servers import EXO, build_llamacpp, llama_server
 from tests.models.model_cache import ModelCache
 from tests.models.nodes import Node
 
@@ -78,14 +76,15 @@ def compare(sides: Mapping[tuple[str, str], Ask], max_tokens: int, n_books: Iter
 
 def run(engines: Sequence[str] = ENGINES, options: Sequence[str] = tuple(OPTIONS)) -> Iterator[Measurement]:
     file = ModelCache().gguf("135m", "Q8_0").resolve()
+    program = build_llamacpp("llama-server")
     with ExitStack() as stack:
-        peer = stack.enter_context(llama_server(build_llamacpp("llama-server"), file))
+        peer = stack.enter_context(llama_server(program, file))
         sides: dict[tuple[str, str], Ask] = {}
         sides |= {(BASELINE, name): partial(request, peer.url, peer.model, OPTIONS[name]) for name in options}
         for engine in engines:
             home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             (home / "schema.json").write_text(json.dumps(SCHEMA))
-            node = stack.enter_context(Node(EXO, home, require_llamacpp_env()))
+            node = stack.enter_context(Node(EXO, home, {"EXO_LLAMA_SERVER": str(program)}))
             model, url = node.exo("place", file, "--engine", engine)["model"], stack.enter_context(node.serve())
             sides |= {(f"{engine} HTTP", name): partial(request, url, model, OPTIONS[name]) for name in options}
             if {"ordinary", "schema"}.issubset(options):

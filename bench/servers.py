@@ -20,7 +20,6 @@ from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
 from exo_cli.engine.system.home.cluster_files import write_secret
 from exo_cli.engine.system.machine.resources import usable_cpu_count
 from tests.e2e.cluster import wait_until
-from tests.engine.inference.llamacpp_env import require_program
 from tests.models.nodes import Node, peak_rss_bytes
 from tests.support.command_lines import add_defaults
 from tests.support.ports import free_port
@@ -134,6 +133,14 @@ def _run_server(command: Sequence[object], port: int, gguf: Path, **env: str) ->
             process.kill()
 
 
+def build_llamacpp(program: str = "llama-batched-bench") -> Path:
+    """Return a llama.cpp program from the build in `LLAMACPP_PREFIX`, or else build it for this CPU, once."""
+    if prefix := os.environ.get("LLAMACPP_PREFIX"):
+        return Path(prefix, "bin", program).resolve()
+    script = Path(__file__).parent.parent / "tools" / "llama-server" / "build.py"
+    return Path(subprocess.check_output([sys.executable, script, "--optimized", program], text=True).strip(), program)
+
+
 def llama_server(program: Path, gguf: Path, *options: object, **env: str) -> AbstractContextManager[Server]:
     """Run a `llama-server` program at its own defaults, except for `options`."""
     port = free_port()
@@ -151,6 +158,6 @@ def mlx_lm_server(folder: Path) -> Iterator[Server]:
 
 
 def llamacpp_server(gguf: Path, context: int = CONTEXT_TOKENS, threads: int = 0) -> AbstractContextManager[Server]:
-    """Run the build of `make llama-server` with a slot for each stream, by default on all cores."""
+    """Run the built `llama-server` with a slot for each stream, by default on all cores."""
     options = ["--parallel", STREAMS, "--ctx-size", context, "--threads", threads or usable_cpu_count()]
-    return llama_server(require_program("llama-server"), gguf, *options)
+    return llama_server(build_llamacpp("llama-server"), gguf, *options)

@@ -15,6 +15,7 @@ import sys
 import tarfile
 import tempfile
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 BUILD_NUMBER, COMMIT = 12651, "f5e6915"
@@ -23,6 +24,7 @@ PACKAGE_VERSION = "0.3.38"
 PACKAGE_SHA256 = "0570c9736b5e2a239b651da18687238eeba7fc2369dcdfd8cbb009dc1321e23f"
 TEST_PROGRAMS = ["llama-server", "ggml-rpc-server", "llama-quantize", "llama-gguf-split", "llama-tokenize"]
 VULKAN_PACKAGES = ["shaderc", "spirv-headers", "libvulkan-headers", "libvulkan-loader", "mesa-lavapipe"]
+OPTIMIZED_OPTIONS = ["-DCMAKE_BUILD_TYPE=Fast", *(f"-DCMAKE_{name}_FLAGS_FAST=-O3 -DNDEBUG" for name in ("C", "CXX"))]
 DEBIAN_PACKAGES = {"cmake": "cmake", "c++": "g++", "ninja": "ninja-build"}
 
 HERE = Path(__file__).resolve().parent
@@ -142,6 +144,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("programs", nargs="*", help="build only these (default: all that the tests need)")
     parser.add_argument("--source", action="store_true", help="only download the source, and print its folder")
+    parser.add_argument("--optimized", action="store_true", help="a separate build for benchmarks, all with -O3")
     arguments = parser.parse_args()
 
     run_once(CACHE / f"{SOURCE.name}.done", download_source)
@@ -149,13 +152,17 @@ def main() -> None:
         print(SOURCE)
         return
     prefix = CACHE / f"b{BUILD_NUMBER}-{compute_key()}"
-    prefix.mkdir(exist_ok=True)
-    link_into_checkout(prefix)
+    if arguments.optimized:
+        prefix = prefix.with_name(f"{prefix.name}-optimized")
+    else:
+        prefix.mkdir(exist_ok=True)
+        link_into_checkout(prefix)
+    options = OPTIMIZED_OPTIONS if arguments.optimized else []
     for program in arguments.programs or TEST_PROGRAMS:
-        run_once(prefix / f"{program}.done", lambda target=program: compile_target(prefix, target))
+        run_once(prefix / f"{program}.done", partial(compile_target, prefix, program, *options))
     has_lavapipe = (sys.platform, platform.machine()) == ("linux", "x86_64") and shutil.which("micromamba")
-    if has_lavapipe and not arguments.programs:
-        run_once(prefix / "vulkan.done", lambda: add_vulkan(prefix))
+    if has_lavapipe and not arguments.programs and not arguments.optimized:
+        run_once(prefix / "vulkan.done", partial(add_vulkan, prefix))
     print(prefix / "bin")
 
 

@@ -11,8 +11,7 @@ set_options(ON BUILD_SHARED_LIBS GGML_BACKEND_DL GGML_RPC LLAMA_BUILD_SERVER)
 set_options(OFF GGML_NATIVE GGML_CCACHE LLAMA_OPENSSL LLAMA_USE_PREBUILT_UI LLAMA_ALL_WARNINGS GGML_ALL_WARNINGS
     LLAMA_BUILD_APP LLAMA_BUILD_TESTS LLAMA_BUILD_EXAMPLES)
 
-# Most of the compiler's time goes into code that is cold. What runs for every token is fully optimized, because this
-# build is also the benchmarks' peer.
+# Most of the compiler's time goes into code that is cold. What runs for every token is fully optimized.
 set(CMAKE_C_FLAGS_RELEASE "-O1 -DNDEBUG")
 set(CMAKE_CXX_FLAGS_RELEASE "-O1 -DNDEBUG")
 

@@ -71,7 +71,7 @@ _MESSAGE_FIELDS: Final = frozenset(
 # A host, user or model with such a name identifies nobody, and replacing the word would garble errors.
 _COMMON_NAMES: Final = frozenset({
     "root", "user", "model", "server", "node", "gpu", "exo", "llama", MLX, "host",
-    "cuda", "rocm", "vulkan", "metal", "nvidia", "runner", "off", "auto", "wheel", "::",
+    "cuda", "rocm", "vulkan", "metal", "nvidia", "runner", "off", "auto", "none", "::",
 })  # fmt: skip
 _ADDRESS_FIELDS: Final = frozenset({"address", "addresses", "listen", "advertise", "peer", "serve"})
 _ADDRESS: Final = re.compile(r"(?:\w+://)?(?:[^/]*@)?(?:\[(.+?)\]|([^:/#]*))")
