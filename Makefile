@@ -31,7 +31,7 @@ unexport PYTHONDONTWRITEBYTECODE
 unexport PROMPT
 export CHAT_PROMPT := $(value PROMPT)
 
-.PHONY: help env llama-server ready chat test test-long test-slow test-numerics test-gpu test-arm explore check size plans lock bench oracle docs site sim clean
+.PHONY: help env llama-server ready chat test test-long test-llamacpp test-slow test-numerics test-gpu test-arm explore check size plans lock bench oracle docs site sim clean
 
 help:
 	@echo "make env      create .venv from the lock file"
@@ -39,6 +39,7 @@ help:
 	@echo "make chat     prompt a small model: make chat PROMPT=\"...\""
 	@echo "make test     run the quick tests"
 	@echo "make test-long  run the long and system tests"
+	@echo "make test-llamacpp  run the long tests that use llama.cpp; LLAMACPP_PREFIX names another build"
 	@echo "make check    run all CI checks without installing system packages"
 	@echo "make test-slow  run real processes under faults, real clients and real weights"
 	@echo "make test-numerics  sweep models, kernels and emulated platforms: make test-numerics TESTS=tests/oracle"
@@ -86,6 +87,11 @@ test: ready
 # These tests mostly wait for other processes, so they need more workers than cores.
 test-long: llama-server
 	@$(PYTEST) $(XDIST) -n 3 -m "(long or system) and not slow and not numerics and not explore" $(TESTS)
+
+LLAMACPP_TESTS = $(shell grep -rlE --include 'test_*.py' 'llamacpp_env|llama_nodes|rpc_splits' tests | sort)
+
+test-llamacpp:
+	@$(MAKE) --no-print-directory test-long TESTS="-k 'not mlx' $(LLAMACPP_TESTS)"
 
 test-slow: llama-server
 	@$(PYTEST) $(XDIST) -n 3 --timeout 1800 -m "slow and not numerics and not explore" $(TESTS)

@@ -25,6 +25,7 @@ pytest_plugins = [
     "tests.support.cli_fixtures",
     "tests.support.prerequisites",
     "tests.support.seeding",
+    "tests.support.tiers",
 ]
 
 _CPU_FOLDERS = ("tests/kernels", "mlx/cpu")

@@ -29,10 +29,17 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
-      - name: Install micromamba, which provides the llama.cpp programs
+      - name: Install micromamba, which provides lavapipe
         uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
+      - name: Keep the build of llama.cpp
+        uses: actions/cache@v5
+        with:
+          path: ~/.cache/exo-cli-ci/llama.cpp
+          # The build's own key includes the CPU, so each run saves what it has added.
+          key: llama.cpp-${{ matrix.os }}-${{ hashFiles('tools/llama-server/*') }}-${{ matrix.suite }}-${{ github.run_id }}
+          restore-keys: llama.cpp-${{ matrix.os }}-${{ hashFiles('tools/llama-server/*') }}-
       - run: make env llama-server
 
       - name: Quick tests
@@ -76,6 +83,10 @@ jobs:
         if: steps.install.outcome == 'success' && !cancelled()
         timeout-minutes: 5
         run: exo node start --detach 2>&1 | tee evidence/node.txt
+      - name: Install the pinned llama.cpp, and restart the node
+        if: steps.install.outcome == 'success' && !cancelled()
+        timeout-minutes: 15
+        run: (exo engine install && exo node restart) 2>&1 | tee evidence/engine.txt
       - name: Self-test
         if: steps.install.outcome == 'success' && !cancelled()
         timeout-minutes: 20

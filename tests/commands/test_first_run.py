@@ -192,6 +192,7 @@ def household(exo, node, home, monkeypatch, tmp_path):
 
 @pytest.mark.parametrize("step", ONE_MACHINE, ids=lambda step: step[1][0])
 @pytest.mark.parametrize("kind", ["mac", *CARDS])
+@pytest.mark.sweep(7)
 def test_readme_on_one_machine(household, kind, step):
     household.follow(kind, [step])
     household.assert_on_gpus_after_one_download()
@@ -199,6 +200,7 @@ def test_readme_on_one_machine(household, kind, step):
 
 
 @pytest.mark.parametrize("kinds", [*PAIRS, "mac nvidia", "no-gpu amd"])
+@pytest.mark.sweep(4)
 def test_readme_on_two_machines(household, kinds):
     household.follow(kinds, TWO_MACHINES)
     household.assert_on_gpus_after_one_download()
@@ -207,6 +209,7 @@ def test_readme_on_two_machines(household, kinds):
 
 
 @pytest.mark.parametrize("kinds", PAIRS)
+@pytest.mark.sweep(2)
 def test_tutorial(household, kinds):
     household.follow(kinds, TUTORIAL)
     household.assert_on_gpus_after_one_download()

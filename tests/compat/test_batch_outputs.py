@@ -34,6 +34,7 @@ def read_cells(path):
 
 @pytest.mark.parametrize(("jobs_dir", "name", "arguments"), JOBS)
 @pytest.mark.parametrize(("folder", "n_missing"), [("finished", 0), ("killed", 2)])
+@pytest.mark.sweep(12)
 def test_only_missing_rows_run(home, tmp_path, monkeypatch, jobs_dir, name, arguments, folder, n_missing):
     out = shutil.copytree(jobs_dir / folder, tmp_path / folder) / name
     journal = out.with_name(f"{name}.jsonl") if out.suffix == ".xlsx" else out

@@ -60,6 +60,7 @@ def test_engine_plugin_receives_the_preset_and_config(home):
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+@pytest.mark.sweep(3)
 def test_saved_chat(home, tmp_path, release):
     run_chat_session(home, f"/load {release / 'chat.json'}\n/save {tmp_path / 'chat.json'}")
     assert json.loads((tmp_path / "chat.json").read_text()) == read_fixture("chat.json", release)

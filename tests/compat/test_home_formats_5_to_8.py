@@ -133,6 +133,7 @@ def test_remembered_options(released_home, expected):
 
 
 @pytest.mark.long
+@pytest.mark.sweep(2)
 def test_node_starts_with_its_remembered_options(home, release):
     node = home.show()
     assert (node["node_id"], node["name"]) == (read_fixture("home.json", release)["node_id"], "alpha")
@@ -142,6 +143,7 @@ def test_node_starts_with_its_remembered_options(home, release):
 
 @pytest.mark.long
 @pytest.mark.cpu_path
+@pytest.mark.sweep(2)
 def test_replaced_instance_keeps_its_reservation_and_answer(home, release):
     ids = read_fixture("home.json", release)
     home.wait_for(ids["instance_id"], "ready")
@@ -153,6 +155,7 @@ def test_replaced_instance_keeps_its_reservation_and_answer(home, release):
 
 
 @pytest.mark.long
+@pytest.mark.sweep(2)
 def test_finished_requests_keep_their_timings(home, release):
     tasks = {task["task_id"]: task for task in home.exo("tasks", "--finished", "-o", "json").ok().items}
     timings = {event["task_id"]: event["timing"] for event in released_events(release, "TaskStatusUpdated")}

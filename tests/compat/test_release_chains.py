@@ -72,6 +72,7 @@ def read_node_id(folder):
 
 
 @pytest.mark.parametrize("name", NAMES)
+@pytest.mark.sweep(5)
 def test_unchanged_file_shows_no_difference(tmp_path, name):
     text = unpack(name, tmp_path)
     owner = open_as_owner(tmp_path)
@@ -81,6 +82,7 @@ def test_unchanged_file_shows_no_difference(tmp_path, name):
 
 
 @pytest.mark.parametrize("name", NAMES)
+@pytest.mark.sweep(5)
 def test_export_has_every_placement_and_its_options(tmp_path, name):
     tables = tomllib.loads(unpack(name, tmp_path))["models"]
     exported = tomllib.loads(open_as_owner(tmp_path).export())["models"]

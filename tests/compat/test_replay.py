@@ -93,6 +93,7 @@ def test_explain_includes_the_journal():
 
 @pytest.mark.long
 @pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.name)
+@pytest.mark.sweep(15)
 def test_recording_replays_as_a_log(recording):
     header, *steps = map(json.loads, zstandard.decompress(recording.read_bytes()).splitlines())
     last_index, n_records = header["state"]["index"], 0

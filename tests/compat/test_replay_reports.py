@@ -97,6 +97,7 @@ def assert_keeps_placements(state, released):
 
 @pytest.mark.long
 @pytest.mark.parametrize("log", REPLAYS)
+@pytest.mark.sweep(14)
 def test_log_keeps_its_records_incidents_and_findings(log):
     released, check = REPLAYS[log]["replay"], REPLAYS[log]["check"]
     item = run_exo_json("replay", V0_8.parent / log, "--check", "--strict", exit_code=check["exit_code"])["item"]

@@ -116,6 +116,7 @@ PATTERNS = ["*.o", "/z", "b/", "b", "a/*.c", "**/a/z", "top/b", "[xy].?", "# z",
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(25))
+@pytest.mark.sweep(8)
 def test_folder_has_the_files_that_git_does_not_ignore(seed):
     random = Random(seed)
     folders = ["r/top", "r/top/a", "r/top/a/b", "r/top/b", "r/top/b/a", "r/top/b/b"]

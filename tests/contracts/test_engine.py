@@ -409,6 +409,7 @@ def test_loop_in_reasoning_is_closed(child):
     ("tools", "tolerance", "n_tokens", "loop"),
     [(LOOP_TOOLS, 60 / 32_768, 60, "answer"), (LOOP_TOOLS, 0, 80, None), ((), 60 / 32_768, 80, None)],
 )
+@pytest.mark.sweep(3)
 def test_loop_in_an_answer_is_truncated_if_tools_are_offered(child, tools, tolerance, n_tokens, loop):
     sampling = {"max_tokens": 80, "loop_tolerance": tolerance}
     done, texts = generate(child, OPEN_ANSWER, tools=tools, logit_bias=ONLY_X, sampling=sampling)
@@ -621,6 +622,7 @@ RESUME_CASES = {
 
 @every_real_engine
 @pytest.mark.parametrize("case", sample(RESUME_CASES, *RESUME_CASES.keys() - {"strict call"}))
+@pytest.mark.sweep(7)
 def test_response_resumes_from_any_point(child, case, monkeypatch):
     monkeypatch.setattr("exo_cli.engine.dataplane.response.random_seed", lambda: 5)
     sampling = {"temperature": 0, "max_tokens": 8, **RESUME_CASES[case].get("sampling", {})}

@@ -99,6 +99,7 @@ def relay(port, fault_at=None, fault=None):
 
 
 @pytest.mark.parametrize("is_handoff", [False, True])
+@pytest.mark.sweep(3)
 def test_moved_conversation_has_the_logprobs_of_one_that_stayed(pair, is_handoff):
     source, target = pair
     first, step, turn = converse(f"moved {is_handoff}")
@@ -112,6 +113,7 @@ def test_moved_conversation_has_the_logprobs_of_one_that_stayed(pair, is_handoff
 
 
 @pytest.mark.parametrize("is_handoff", [False, True])
+@pytest.mark.sweep(3)
 def test_moved_prefix_serves_only_its_account(pair, is_handoff):
     source, target = pair
     first, step, _ = converse(f"account {is_handoff}", 400)
@@ -238,6 +240,7 @@ def test_traffic_is_ciphertext(pair):
         pytest.param("kill", 0, marks=pytest.mark.explore),
     ],
 )
+@pytest.mark.sweep(3)
 def test_failed_transfer_costs_only_a_prefill(request, start, pair, fault, side):
     runners = list(pair)
     if fault == "kill":

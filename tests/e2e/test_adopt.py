@@ -98,6 +98,7 @@ def test_tagged_name_works_and_a_redacted_outage_names_no_server(home, server):
 
 
 @pytest.mark.parametrize("program", FAKES)
+@pytest.mark.sweep(3)
 def test_contract(home, program):
     with serve_fake(program) as server:
         model = home.exo("adopt", server.url, "m").ok().out.strip()

@@ -291,6 +291,7 @@ def test_embedding_has_the_default_model_of_exo_embed(home, tmp_path):
         (("--sheet", "a"), "--sheet does not apply"),
     ],
 )
+@pytest.mark.sweep(2)
 def test_option_that_would_be_ignored_is_refused(home, tmp_path, options, message):
     home.exo("batch", "-", *add_defaults(options, ["--out", tmp_path / "out"]), stdin="a").failed(2, message)
 

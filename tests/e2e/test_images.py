@@ -156,6 +156,7 @@ def read_final_statuses(home, count):
         ({}, "usage", "prompt: field required"),
     ],
 )
+@pytest.mark.sweep(2)
 def test_invalid_image_request_is_rejected_immediately(connection, params, code, message):
     connection.send_request(1, "image", **params)
     error = connection.wait_for_final_frame(1)["error"]

@@ -1,4 +1,4 @@
-"""The life of a llama.cpp split on real nodes, with a fake RPC server. tests/faults uses the real one."""
+"""The life of a llama.cpp split on real nodes, with a fake RPC server. test_remote_gpu.py uses the real one."""
 
 import sys
 
@@ -28,7 +28,7 @@ def test_lifecycle(new_home, tmp_path):
     desk, lap = homes
     share_secret(homes)
     for home, name in zip(homes, ("desk", "lap"), strict=True):
-        program = write_build(tmp_path / name, environment["EXO_LLAMA_SERVER"], f"version: {len(name)}000 (abc)")
+        program = write_build(tmp_path / name, environment["EXO_LLAMA_SERVER"], f"version: 1{len(name)}000 (abc)")
         home.environment |= environment | {"EXO_LLAMA_SERVER": str(program)}
         home.start(
             *TRUST,
@@ -37,10 +37,10 @@ def test_lifecycle(new_home, tmp_path):
         )
     model = write_ascii_model(tmp_path / "m.gguf", layers=4, context=4096)
     place = "place", model, "--engine", "llamacpp", "--layers", "desk=1,lap=3"
-    desk.exo(*place).failed(ExitCode.INFEASIBLE, "upgrade it on lap, which has build b3000")
+    desk.exo(*place).failed(ExitCode.INFEASIBLE, "upgrade it on lap, which has build b13000")
     assert not desk.events("InstanceCreated")
 
-    write_build(tmp_path / "lap", environment["EXO_LLAMA_SERVER"], "version: 4000 (abc)")
+    write_build(tmp_path / "lap", environment["EXO_LLAMA_SERVER"], "version: 14000 (abc)")
     wait_until(lambda: desk.exo(*place, "--dry-run").code == 0, "the new build to be reported")
     assert desk.exo(*place, "-o", "json").ok().item["encrypted"]
     assert not list(lap.paths.models.rglob("*.gguf"))

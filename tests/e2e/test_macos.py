@@ -7,14 +7,17 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.tiers import sample
+
 pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="the shim runs on Linux")]
 TESTS = Path(__file__).parents[1]
 SUITES = {
     "lifecycle": (
         "engine/client/test_daemon.py",
         "engine/system/test_process_status.py",
-        *(f"e2e/test_{name}.py" for name in ("node_lifecycle", "node_start", "node_restart", "on_demand")),
+        *(f"e2e/test_{name}.py" for name in ("node_lifecycle", "node_start", "node_restart")),
     ),
+    "on-demand": ("e2e/test_on_demand.py",),
     "server": (
         "e2e/test_node_server.py",
         *(f"serve/test_{name}.py" for name in ("accounts", "auth", "guests", "http", "tls")),
@@ -45,7 +48,7 @@ assert status.exists() and not eval("status.exists()", vars(version), {"status":
 
 
 @pytest.mark.timeout(1200)  # Each of the inner tests has the usual limit.
-@pytest.mark.parametrize("suite", SUITES)
+@pytest.mark.parametrize("suite", sample(SUITES, "lifecycle", "server", rest=pytest.mark.slow))
 def test_suite_passes_as_on_macos(suite, short_tmp_path):
     options = ("-q", "-m", "not slow and not numerics and not explore", f"--basetemp={short_tmp_path}")
     files = [f"tests/{file}" for file in SUITES[suite]]

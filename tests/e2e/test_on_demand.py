@@ -368,6 +368,7 @@ def test_node_is_found_whatever_tmpdir_is_and_inherits_no_other_secret(warm_home
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.sweep(2)
 def test_kill_at_any_point_leaves_no_process_after_idle_timeout(home, seed):
     rng = random.Random(seed)
     home.environment[IDLE_TIMEOUT] = "1s"

@@ -133,5 +133,6 @@ def test_force_warns_about_exceeding_memory(home, make_model):
         (["--strategy", "tensor"], 9, "tensor parallelism requires at least two nodes"),
     ],
 )
+@pytest.mark.sweep(2)
 def test_node_validates_placement_options(home, base_model, argv, code, message):
     home.exo("place", base_model, "--dry-run", *argv).failed(code, message)

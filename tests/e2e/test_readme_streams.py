@@ -208,6 +208,7 @@ SEEDS = sample(range(len(STREAMS)), 0, rest=pytest.mark.explore)
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("argv", [argv for _, argv in ONE_MACHINE + WITHOUT_SETUP], ids=lambda argv: argv[0])
+@pytest.mark.sweep(3)
 def test_one_machine(make_home, argv, seed):
     CHECKS[argv[0]](make_home(), replace_model(argv), draw_streams(seed, argv))
 

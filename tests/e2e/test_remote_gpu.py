@@ -13,7 +13,7 @@ from tests.engine.inference.llamacpp.random_gguf import CACHE_KINDS, write_recip
 from tests.engine.inference.llamacpp_env import require_rpc_env
 from tests.support.real_width_ggufs import Recipe
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("llama-rpc"), pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 
 def write_sliding_model(path):
@@ -26,8 +26,10 @@ def write_sliding_model(path):
 
 @pytest.mark.parametrize(
     ("write", "n_prompt_tokens"),
-    [(lambda path: write_ascii_model(path, layers=6, context=4096), 40), (write_sliding_model, 1000)],
-    ids=["short", "past-the-window"],
+    [
+        pytest.param(lambda path: write_ascii_model(path, layers=6, context=4096), 40, id="short"),
+        pytest.param(write_sliding_model, 1000, id="past-the-window", marks=pytest.mark.slow),
+    ],
 )
 def test_conversations_alone_and_together_match_one_cpu(new_home, tmp_path, write, n_prompt_tokens):
     desk, lap = homes = [new_home(cache=None) for _ in range(2)]

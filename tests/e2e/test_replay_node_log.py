@@ -163,6 +163,7 @@ def inject_illegal_transition(records):
         inject_illegal_transition,
     ],
 )
+@pytest.mark.sweep(2)
 def test_injected_fault_is_the_only_finding(tmp_path, home, parsed_log, inject):
     _, records = parsed_log
     header = next(iter(sorted(home.paths.log.glob("*.log")))).read_bytes().splitlines(keepends=True)[0]

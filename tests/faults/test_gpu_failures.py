@@ -78,7 +78,7 @@ def test_head_drafts_within_its_reservation_until_a_crash(new_home, tmp_path):
 
     server.send_signal(signal.SIGABRT)
     wait_until(lambda: home.events("RecoveryDecided"), "the decision")
-    # Compare each server's first response. On lavapipe, b9222's later ones can differ even without a head.
+    # Compare each server's first response.
     assert chat(home)[0] == text
     assert_dropped(home, model, "signal 6")
 
@@ -88,7 +88,7 @@ def test_head_drafts_within_its_reservation_until_a_crash(new_home, tmp_path):
     assert "draft-mtp" not in " ".join(find_server(home).cmdline())
 
 
-@pytest.mark.needs("llama-rpc")  # b9222 serves one request at a time beside a head.
+@pytest.mark.needs("llama-rpc")
 def test_concurrent_requests_with_a_head_get_their_own_text(new_home, tmp_path):
     home, model = new_home(), write_hybrid_model(tmp_path / "model.gguf", has_good_head=True)
     # Vulkan's top-k aborts on a second row of logits unless that is aligned, which it is not with 258 tokens.

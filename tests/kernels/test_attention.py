@@ -80,6 +80,7 @@ def check(mask_name, length, kv_len, dtype, heads=(6, 2), widths=(48, 0, 32), ha
 @pytest.mark.parametrize("dtype", ["float16", "float32"])
 @pytest.mark.parametrize(("length", "kv_len"), [(1, 1), (3, 700), (9, 9), (40, 300)])
 @pytest.mark.parametrize("mask", ["none", "causal", "window", "padded", "sparse", "additive"])
+@pytest.mark.sweep(12)
 def test_masks(mask, length, kv_len, dtype):
     check(mask, length, kv_len, dtype)
 

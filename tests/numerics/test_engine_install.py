@@ -25,7 +25,6 @@ from tests.engine.inference.llamacpp_env import (
     BUILT_PREFIX,
     find_program,
     require_lavapipe_env,
-    require_llamacpp_env,
     require_rpc_env,
 )
 from tests.models.model_cache import ModelCache
@@ -56,12 +55,12 @@ REPOSITORY = "bartowski/SmolLM2-135M-Instruct-GGUF"
 def copy_build(llama_server, folder):
     """Copy the servers and llama.cpp's libraries into one folder. Other libraries stay where they are."""
     folder.mkdir()
-    libraries = llama_server.resolve().parents[1] / "lib"
+    libraries = llama_server.resolve().parent
     own = [file for pattern in ("libggml*.so*", "libllama*.so*", "libmtmd.so*") for file in libraries.glob(pattern)]
     for file in filter(None, (llama_server, find_rpc_server(llama_server), *own)):
         copy = Path(shutil.copy(file, folder, follow_symlinks=False))
         if own and not copy.is_symlink():
-            patch_elf("--force-rpath", "--set-rpath", f"$ORIGIN:{libraries}", copy)
+            patch_elf("--force-rpath", "--set-rpath", f"$ORIGIN:{BUILT_PREFIX.resolve()}/vulkan/lib", copy)
     return folder
 
 
@@ -83,7 +82,7 @@ def add_lavapipe(machine):
     machine.environment |= require_lavapipe_env() | {"GGML_VK_VISIBLE_DEVICES": "0"}
     del machine.environment["EXO_LLAMA_SERVER"]
     (libraries := machine.path / "system-libraries").mkdir()
-    (libraries / "libvulkan.so.1").symlink_to(BUILT_PREFIX / "lib/libvulkan.so.1")
+    (libraries / "libvulkan.so.1").symlink_to(BUILT_PREFIX / "vulkan/lib/libvulkan.so.1")
     machine.environment["LD_LIBRARY_PATH"] = str(libraries)
 
 
@@ -107,7 +106,7 @@ def assert_concurrent_answers(machine):
 
 
 def test_script_installs_and_splits_a_gguf_model(tmp_path):
-    """The laptop computes on lavapipe if the RPC build has Vulkan, as that of `llamacpp-native.sh --vulkan` does."""
+    """The laptop computes on lavapipe if the build has Vulkan."""
     require_rpc_env()
     program = find_program("llama-server")
     rpc_server = find_rpc_server(program).name
@@ -142,11 +141,8 @@ class CatalogHub(fake_hub.FakeHub):
 
 @pytest.fixture
 def household(tmp_path, monkeypatch):
-    """Two new machines with the wheel, and a hub with `smollm2`. Lavapipe poses as the card of `desk`."""
+    """Two new machines, and a hub with `smollm2`. Lavapipe poses as the card of `desk`."""
     program = find_program("llama-server")
-    listing = subprocess.check_output([program, "--list-devices"], env=require_lavapipe_env(), text=True)
-    if "llvmpipe" not in listing:
-        pytest.skip("not run: needs the build of tools/llamacpp-native.sh --vulkan in LLAMACPP_PREFIX")
     build = copy_build(program, tmp_path / "build")
     (build / "llama-server").rename(build / "real-server")
     archive = pack(write_program(build / "llama-server", LAVAPIPE_AS_CARD).parent, TOP)
@@ -163,7 +159,6 @@ def household(tmp_path, monkeypatch):
         for machine in (desk, laptop):
             machine.questions, machine.hub = [], hub
             machine.environment |= {"HF_ENDPOINT": hub.url, "no_proxy": "*", "EXO_NODE_START_NAME": machine.name}
-            machine.environment["PYTHONPATH"] = require_llamacpp_env()["PYTHONPATH"]
             del machine.environment["EXO_MODELS_READ_ONLY_DIRS"]
             machine.environment.pop("HF_HUB_OFFLINE", None)
             mirror = stack.enter_context(serve_on(machine))
@@ -232,7 +227,7 @@ def test_two_machines_end_on_the_gpu(household, steps, sizes):
 
 @pytest.fixture
 def pc(tmp_path):
-    """A machine with lavapipe, a mirror, and conda-forge's build in `build`."""
+    """A machine with lavapipe, a mirror, and the tests' build in `build`."""
     with create_lan(tmp_path, "pc") as (pc,), serve_on(pc) as mirror:
         add_lavapipe(pc)
         pc.mirror, pc.build = mirror, copy_build(BUILT_PREFIX / "bin/llama-server", tmp_path / "build")

@@ -9,7 +9,7 @@ from tests.e2e.cluster import filter_by_argument, wait_until
 from tests.e2e.host_faults import memory_limit
 from tests.e2e.llama_nodes import LOAD_SECONDS, MAX_LOGPROB_ERROR, measure_logprob_error
 from tests.engine.inference.llamacpp.random_gguf import write_model, write_table_model
-from tests.engine.inference.llamacpp_env import BACKEND_ENVS, BUILT_PREFIX, require_rpc_env
+from tests.engine.inference.llamacpp_env import require_rpc_env
 from tests.models.nodes import peak_rss_bytes
 from tests.support.fake_hub import FakeHub, serve_hub
 from tests.support.machines import GIB, MIB
@@ -18,13 +18,11 @@ pytestmark = [pytest.mark.numerics, pytest.mark.needs("llama-rpc")]
 
 
 @pytest.mark.needs("root")
-@pytest.mark.parametrize("backend", BACKEND_ENVS)
-def test_table_larger_than_the_cgroup_stays_on_disk(new_home, tmp_path, backend):
-    require_rpc_env()
+def test_table_larger_than_the_cgroup_stays_on_disk(new_home, tmp_path):
     prompt = tuple(range(1535, 65536, 2000))
     model = write_table_model(tmp_path / "table.gguf", prompt)
     home = new_home(forks=False)
-    home.environment |= BACKEND_ENVS[backend]()
+    home.environment |= require_rpc_env()
     home.start("--threads", 1)
     with memory_limit([home.pid], 2 * GIB):
         wait_until(lambda: any(f"'memory_bytes': {2 * GIB}" in str(each) for each in home.records()), "the limit")
@@ -44,27 +42,22 @@ def test_table_larger_than_the_cgroup_stays_on_disk(new_home, tmp_path, backend)
         home.stop()
 
 
-def test_looped_model_runs_once_llama_cpp_is_upgraded(new_home, tmp_path):
+def test_looped_model_runs(new_home, tmp_path):
     model = write_model(tmp_path / "loop.gguf", is_ascii=True, architecture="nanbeige", keys={"num_loops": 3})
     home = new_home()
-    home.environment |= require_rpc_env() | {"EXO_LLAMA_SERVER": str(BUILT_PREFIX / "bin/llama-server")}
-    home.start("--threads", 1)
-    assert "--release latest" in home.exo("place", model, "--engine", "llamacpp", seconds=LOAD_SECONDS).err
-    home.stop()
     home.environment |= require_rpc_env()
     home.start("--threads", 1)
     home.exo("place", model, "--engine", "llamacpp", seconds=LOAD_SECONDS).ok()
     assert measure_logprob_error(home, model, tuple(b"hello"), 8) < MAX_LOGPROB_ERROR
 
 
-@pytest.mark.parametrize("backend", BACKEND_ENVS)
 def test_unknown_architecture_ends_the_download(new_home, tmp_path, backend, monkeypatch):
     model = write_model(tmp_path / "tiny-Q4_K_M.gguf", architecture="tomorrow9")
     os.truncate(model, 40 * MIB)
     monkeypatch.setattr("tests.support.fake_hub.WEIGHTS_FILE", model.name)
     home = new_home()
     with serve_hub(FakeHub({model.name: model.read_bytes()}, trickle_at=30 * MIB, fault_count=99)) as hub:
-        home.environment |= BACKEND_ENVS[backend]() | {"HF_ENDPOINT": hub.url, "EXO_OFFLINE": "", "HF_HUB_OFFLINE": ""}
+        home.environment |= require_rpc_env() | {"HF_ENDPOINT": hub.url, "EXO_OFFLINE": "", "HF_HUB_OFFLINE": ""}
         home.start()
         result = home.exo("place", "org/tiny:Q4_K_M", seconds=LOAD_SECONDS)
         assert result.code == ExitCode.BAD_STATE

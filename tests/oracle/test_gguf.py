@@ -96,6 +96,7 @@ def test_every_family_of_both_libraries_has_a_case_or_a_reason():
         "gemma3", long=("deepseek_v3", "gemma4_shared", "granitemoe", "lfm2_moe", "olmo3", "phi3", "qwen3_5_moe")
     ),
 )
+@pytest.mark.sweep(10)
 def test_two_stages_match_transformers_and_their_reservations(tmp_path, name):
     file = gguf_cases.write_gguf(tmp_path, name)
     card = converted_card(*read_gguf(file, "m"))
@@ -110,6 +111,7 @@ def test_two_stages_match_transformers_and_their_reservations(tmp_path, name):
 
 
 @pytest.mark.parametrize("name", sample_cases("gpt_oss", "mistral", long=("gemma4_dense",)))
+@pytest.mark.sweep(10)
 def test_tokenizer_matches_llama_cpp(tmp_path, name):
     folder = loader.open_model_directory(gguf_cases.write_gguf(tmp_path, name), tmp_path, layers=range(1))
     tokenizer, expected = load_tokenizer(folder.path, folder.config), gguf_cases.load_expected(name)

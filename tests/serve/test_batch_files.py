@@ -376,6 +376,7 @@ EDITS = {
 @pytest.mark.parametrize("columns", [None, ["output"]])
 @pytest.mark.parametrize("edit", EDITS)
 @pytest.mark.parametrize("texts", ["ab", "abc"])
+@pytest.mark.sweep(8)
 def test_edits_survive_every_rerun(tmp_path, capsys, columns, edit, texts):
     out, old = tmp_path / "out", tmp_path / "out.old"
     write_journal(out, columns, "ab", finishes=True)

@@ -10,6 +10,7 @@ LONG_SEEDS = (0, 7, 8, 10, 11, 22, 31, 38, 120)
 
 
 @pytest.mark.parametrize("seed", sample(range(N_SEEDS), long=LONG_SEEDS, rest=pytest.mark.explore))
+@pytest.mark.sweep(3)
 def test_following_the_advice_restores_the_declared_replicas(seed):
     owner = Owner(seed)
     owner.run()

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("seed", range(200))
+@pytest.mark.sweep(20)
 def test_cluster_converges_on_the_winning_declaration(seed):
     RolloutScenario(seed).run().check()
 

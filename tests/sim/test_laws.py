@@ -110,6 +110,7 @@ def test_crash_during_a_rollout_loses_nothing(fault):
 @pytest.mark.parametrize(
     "seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.explore) for seed in range(8, 300))]
 )
+@pytest.mark.sweep(3)
 def test_laws_hold(seed):
     run_seed(seed).check(LawError)
 
@@ -117,5 +118,6 @@ def test_laws_hold(seed):
 @pytest.mark.parametrize(
     "seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.explore) for seed in range(12, 300))]
 )
+@pytest.mark.sweep(3)
 def test_declarations_depend_only_on_the_owners_commands(seed):
     CommandScenario(seed).run()

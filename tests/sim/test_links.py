@@ -227,6 +227,7 @@ def test_split_model_returns_when_a_laptop_wakes_elsewhere_without_its_cable(lap
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.sweep(2)
 def test_links_converge_after_random_faults(seed):
     world = make_world(seed, 2 + seed % 2)
     links = Links(world)

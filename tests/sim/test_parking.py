@@ -12,6 +12,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.sweep(3)
 def test_only_a_lasting_node_loads_the_owners_models_unasked(seed):
     rng, cluster = Random(seed), Cluster(1)
     [node] = cluster.nodes

@@ -50,6 +50,7 @@ def settle(cluster):
 @pytest.mark.parametrize(
     ("n_nodes", "n_restored"), [(1, 1), (2, 1), (2, 2), (3, 3)], ids=["alone", "master", "both", "all three"]
 )
+@pytest.mark.sweep(4)
 def test_no_cursor_survives_a_restore_or_a_second_one(n_nodes, n_restored, is_live_backup, is_strict):
     cluster = Cluster(n_nodes, is_strict=is_strict)
     followers = attach_followers(cluster.world, Counter())
@@ -86,6 +87,7 @@ def test_without_a_nonce_the_restored_master_repeats_its_term(monkeypatch):
 @pytest.mark.parametrize("n_restarts", [0, 1, 3])
 @pytest.mark.parametrize("restored", [0, 2], ids=["master", "follower"])
 @pytest.mark.parametrize("moves", [False, True], ids=["stays", "moves"])
+@pytest.mark.sweep(6)
 def test_restored_node_rejoins_a_running_cluster(moves, restored, n_restarts, is_strict):
     """The cluster knows a lower, the same or a higher incarnation of it."""
     cluster = Cluster(3, is_strict=is_strict)

@@ -1,7 +1,9 @@
 // Fails as llama.cpp's CUDA backend does, through its real logger and abort function. The argument is CUDA's reason.
-#include <ggml.h>
 #include <sys/resource.h>
 #include <unistd.h>
+
+enum ggml_log_level { GGML_LOG_LEVEL_ERROR = 4 };
+extern "C" void ggml_abort(const char *, int, const char *, ...);
 
 struct common_log;
 common_log *common_log_main();

@@ -1,8 +1,10 @@
 """Locate llama.cpp's programs: those that `make llama-server` builds, or the build that LLAMACPP_PREFIX names."""
 
+import functools
 import os
 import shlex
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -60,10 +62,20 @@ def require_lavapipe_env():
     if not (driver := next((file for folder in folders for file in folder.glob("lvp_icd*.json")), None)):
         skip_for_lack_of("make llama-server")
     devices = {"VK_DRIVER_FILES": str(driver), "GGML_VK_VISIBLE_DEVICES": "0,0"}
+    if not _finds_lavapipe(require_program("llama-server"), str(driver)):
+        if os.environ.get("LLAMACPP_PREFIX"):
+            pytest.skip("not run: needs a build with Vulkan in LLAMACPP_PREFIX")
+        skip_for_lack_of("make llama-server")
     # Compiling the default shaders takes minutes.
     simple_shaders = {f"GGML_VK_DISABLE_{feature}": "1" for feature in ("COOPMAT", "FUSION", "F16")}
     cache = {"MESA_SHADER_CACHE_DIR": str(Path(__file__).parents[3] / "build" / "test-shaders")}
     return require_llama_server_env() | devices | simple_shaders | cache | {"LP_NATIVE_VECTOR_WIDTH": "128"}
+
+
+@functools.cache
+def _finds_lavapipe(program, driver):
+    environment = os.environ | {"VK_DRIVER_FILES": driver, "GGML_VK_VISIBLE_DEVICES": "0"}
+    return b"llvmpipe" in subprocess.check_output([program, "--list-devices"], env=environment)
 
 
 def wrap_program(folder, env, script):

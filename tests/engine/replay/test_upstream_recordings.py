@@ -153,6 +153,7 @@ def normalize_upstream_state(state):
 @pytest.mark.parametrize(
     "form", sample_first(["array", "pretty array", "compressed array", "compressed frames", "two frames", "piped"])
 )
+@pytest.mark.sweep(8)
 def test_result_is_independent_of_input_encoding(name, form, tmp_path, monkeypatch):
     events = load_events(name)
     text = json.dumps(events, indent=2 if form == "pretty array" else None).encode()
@@ -352,6 +353,7 @@ def test_invalid_node_facts_do_not_affect_later_events(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(60))
+@pytest.mark.sweep(12)
 def test_random_corruption_raises_only_bad_data_error(tmp_path, seed):
     rng = random.Random(seed)
     original = (

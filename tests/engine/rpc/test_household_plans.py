@@ -176,6 +176,7 @@ def test_refusal_has_a_command_that_works(household, model, params, change):
 
 @pytest.mark.parametrize("options", sample_first([{}, {"min_nodes": 2}, {"strategy": "auto"}]))
 @pytest.mark.parametrize("household", sample(["mac-and-pc-rpc-cable", "mac-and-cpu-laptop"], "mac-and-cpu-laptop"))
+@pytest.mark.sweep(2)
 def test_every_candidate_is_chosen_or_has_one_reason(household, options):
     items = StandInNode(HOUSEHOLDS[household]()).place("qwen3-14b", dry_run=True, all=True, **options)["items"]
     assert {(item["engine"], item["model"]) for item in items} == {

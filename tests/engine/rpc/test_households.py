@@ -12,6 +12,7 @@ from tests.support.tiers import sample
 
 
 @pytest.mark.parametrize("name", sample(HOUSEHOLDS, "nvidia-pc"))
+@pytest.mark.sweep(8)
 def test_place_creates_the_instance_of_its_dry_run(name):
     node = StandInNode(HOUSEHOLDS[name]())
     planned = node.place("qwen3-1.7b", dry_run=True)["item"]

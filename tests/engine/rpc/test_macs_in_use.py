@@ -47,6 +47,7 @@ def refuse(node, model=MODEL, **params):
 
 
 @pytest.mark.parametrize("reading", sample(MAC_READINGS, "mini-16"))
+@pytest.mark.sweep(2)
 def test_the_recommended_chat_model_loads_as_advertised(reading):
     node = make_node(reading)
     reply = recommend(node, "chat")

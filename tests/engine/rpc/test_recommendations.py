@@ -89,6 +89,7 @@ def place(state, command_line, capability):
 
 
 @pytest.mark.parametrize("cluster", sample(CLUSTERS, "mac16"))
+@pytest.mark.sweep(3)
 def test_each_command_places_with_the_advertised_context(cluster):
     assert list(best(cluster)) == list(PURPOSES)
     for purpose, item in best(cluster).items():

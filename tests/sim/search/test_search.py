@@ -29,6 +29,7 @@ pytestmark = pytest.mark.long
         ("split-3-default", 1, "restart:n0"),
     ],
 )
+@pytest.mark.sweep(2)
 def test_sample_has_no_counterexample(name, depth, faults):
     search = Search(CASES[name], depth, faults.split())
     assert [str(counterexample) for counterexample in search.find_counterexamples()] == []
@@ -51,6 +52,7 @@ def test_sample_has_no_counterexample(name, depth, faults):
         (mutations.disable_epochs, "idle-3-default", "isolate:n0", "two masters|elsewhere"),
     ],
 )
+@pytest.mark.sweep(2)
 def test_search_finds_bug_and_replays_it(mutation, name, faults, violation):
     case = CASES[name]
     with pytest.MonkeyPatch.context() as patch:

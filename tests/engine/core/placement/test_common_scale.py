@@ -77,6 +77,7 @@ def draw_history(state, engine, random):
 
 @pytest.mark.long
 @pytest.mark.parametrize(("engine", "seed"), list(product(ENGINES, [*range(12), 26, 89])))
+@pytest.mark.sweep(6)
 def test_equal_machines_get_equal_layers_after_any_history(engine, seed):
     names = "abc" if seed % 2 else "ab"
     state = make_machines(names)

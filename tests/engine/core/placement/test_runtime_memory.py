@@ -53,6 +53,7 @@ def test_tensor_parallelism_divides_all_but_latent_caches(name, shares, gigabyte
 
 @pytest.mark.parametrize("name", sample_first(PUBLISHED_CONFIGS))
 @pytest.mark.parametrize("on_cpu", sample_first([False, True]))
+@pytest.mark.sweep(19)
 def test_every_prefill_chunk_fits_the_workspace(name, on_cpu):
     memory, position = RuntimeMemory(make_4bit_card(name, 16 * GIB), 20_000, on_cpu=on_cpu), 0
     while position < 20_000:

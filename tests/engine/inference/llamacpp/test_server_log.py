@@ -110,17 +110,17 @@ def test_reason_of_an_abort_is_found_on_either_side_of_it(reason, cause, order):
 
 @pytest.mark.long
 def test_reason_survives_the_real_logger_and_abort(tmp_path):
-    program, libraries = tmp_path / "abort", BUILT_PREFIX / "lib"
+    program, libraries = tmp_path / "abort", BUILT_PREFIX / "bin"
     if sys.platform != "linux" or not libraries.is_dir() or not shutil.which("c++"):
         pytest.skip("not run: needs Linux, a C++ compiler and make llama-server")
     source = Path(__file__).parents[3] / "support" / "cuda_abort.cpp"
-    flags = [f"-I{BUILT_PREFIX}/include", f"-L{libraries}", f"-Wl,-rpath,{libraries}", "-lllama-common", "-lggml-base"]
+    flags = [f"-L{libraries}", f"-Wl,-rpath,{libraries}", "-lllama-common", "-lggml-base"]
     subprocess.run(["c++", "-o", program, source, *flags], check=True)
     servers = [ServerProcess("llama-server", [program, "out of memory"], build_environment(), 0) for _ in range(10)]
     for server in servers:
         assert server.wait_for_exit(60)
         assert classify_native_error(str(server.loss_error())).cause == "device_memory"
-        assert len(server.log) == 3, "a backtrace would push the reason out of the wheel's last output"
+        assert len(server.log) == 3, "a backtrace would push the reason out of the last output"
 
 
 @pytest.mark.parametrize("ending", ["exit 1", "kill -SEGV $$"])

@@ -85,6 +85,7 @@ def assert_stages_match_mlx_lm(folder, weights):
 
 
 @pytest.mark.parametrize("name", PUBLISHED_LAYOUTS)
+@pytest.mark.sweep(4)
 def test_published_layout_loads_from_partial_download(tmp_path, name):
     folder = write_tiny_model(tmp_path / "m", name)
     weights = to_published_layout(mx.load(str(folder / "model.safetensors")), *PUBLISHED_LAYOUTS[name])

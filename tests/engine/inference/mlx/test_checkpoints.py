@@ -107,6 +107,7 @@ class Server:
         rest=pytest.mark.numerics,
     ),
 )
+@pytest.mark.sweep(3)
 def test_later_requests_reuse_the_common_prefix(tmp_path, name):
     server = Server(write_model(tmp_path / "m", name))
     first = server.run(FIRST)

@@ -52,6 +52,7 @@ def measure_speedup(monkeypatch):
 
 @pytest.mark.parametrize("run_length", sample_first([2, 3, 4, 6, 9, 18, 600]))
 @pytest.mark.parametrize("device", sample_first(DEVICES))
+@pytest.mark.sweep(12)
 def test_speculation_loses_at_most_3_percent(measure_speedup, device, run_length):
     assert measure_speedup(copy_runs(run_length), DEVICES[device]) >= 0.97
 

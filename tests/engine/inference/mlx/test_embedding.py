@@ -60,6 +60,7 @@ def test_unusable_module_fails_the_load(kind, path, message, tmp_path):
 @pytest.mark.long
 @pytest.mark.parametrize("dtype", [mx.float32, mx.float16], ids=str)
 @pytest.mark.parametrize("name", TINY_MODELS)
+@pytest.mark.sweep(7)
 def test_padding_beyond_the_sliding_window_changes_no_vector(name, dtype):
     """A GPU computes in the checkpoint's dtype."""
     model = EmbeddingModel(DATA / name, is_reranker=name.endswith("reranker"), max_padded_length=78)

@@ -15,6 +15,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("name", ALL_CONFIGS)
+@pytest.mark.sweep(8)
 def test_headers_suffice(tmp_path, name):
     file = write_tiny_model(tmp_path / "m", name, quantized=True) / "model.safetensors"
     os.truncate(file, 8 + read_safetensors_header(file)[0])

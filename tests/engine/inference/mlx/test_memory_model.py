@@ -85,6 +85,7 @@ def test_cache_and_layer_sizes_of_published_models(name):
 
 
 @pytest.mark.parametrize("name", TINY_CONFIGS)
+@pytest.mark.sweep(14)
 def test_kv_bits_is_offered_exactly_where_it_works(name):
     config = copy.deepcopy(TINY_CONFIGS[name])
     config.get("text_config", config).update(head_dim=32, hidden_size=128)

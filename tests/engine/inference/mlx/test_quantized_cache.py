@@ -59,6 +59,7 @@ def test_tiny_rows_become_zero_and_huge_ones_are_not_clamped(bits):
 @pytest.mark.parametrize(("bits", "dtype"), sample_first([(4, mx.float32), (8, mx.float32), (8, mx.bfloat16)]))
 @pytest.mark.parametrize("length", sample_first([1, 3, 20]))
 @pytest.mark.parametrize("form", sample_first(["causal", "padded", "additive"]))
+@pytest.mark.sweep(12)
 def test_attention_matches_numpy(path, bits, dtype, length, form):
     random, kv_len = np.random.default_rng(0), 40
     queries, keys, values, sinks = (

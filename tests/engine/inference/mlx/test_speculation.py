@@ -75,6 +75,7 @@ def compare_with_plain(monkeypatch, server, params, tolerance=TOLERANCE):
     "name",
     sample(CONFIGS, "qwen3_5", "gpt_oss", "deepseek_v32", "gemma4", "llama", "nemotron_h", rest=pytest.mark.numerics),
 )
+@pytest.mark.sweep(3)
 def test_every_architecture_speculates_exactly(monkeypatch, tmp_path, name):
     server = Server(write_model(tmp_path / "m", name))
     request = compare_with_plain(monkeypatch, server, chat(max_tokens=7))

@@ -94,6 +94,7 @@ def test_every_family_has_a_tiny_model():
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", VLMS)
+@pytest.mark.sweep(4)
 def test_logprobs_match_mlx_vlm(models, name, monkeypatch):
     monkeypatch.setattr(encoder, "_MAX_ATTENTION_SCORES", 1 << 15)
     [(usage, deltas)] = generate(load_engine(models(name)), make_params())

@@ -105,6 +105,7 @@ def test_json_strings_may_use_unicode_escapes():
 
 
 @pytest.mark.parametrize("name", EVERY_FORMAT)
+@pytest.mark.sweep(8)
 def test_random_tokens_satisfy_a_strict_tool(tmp_path, name):
     """The format's tags are special tokens, as they are in real vocabularies."""
     write_tokenizer(tmp_path)

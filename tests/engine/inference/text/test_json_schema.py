@@ -120,6 +120,7 @@ def generate(schema, rng):
     "name", sample(sorted(SCHEMAS), "zod4.record", "zod4.email", "pydantic.set", "pydantic.enum_dict")
 )
 @pytest.mark.parametrize("build", [response_schema, argument_schema])
+@pytest.mark.sweep(122)
 def test_common_field_types_are_accepted_and_strict_ones_validate(name, build):
     schema, rng = SCHEMAS[name], random.Random(name)
     to_llamacpp_grammar(build(schema), {})

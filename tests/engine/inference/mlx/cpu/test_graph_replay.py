@@ -142,6 +142,7 @@ def batch(adapter, _cache):
 
 
 @pytest.mark.parametrize("name", sample(CONFIGS, "qwen3_moe", *LAYER_KINDS.values(), rest=pytest.mark.numerics))
+@pytest.mark.sweep(3)
 def test_every_architecture_is_captured_and_matches_mlx_lm(name):
     assert_same(lambda *args: [*chat(*args), *batch(*args)], name)
 

@@ -103,6 +103,7 @@ def test_matmul_kernels_match_float32(outputs, weight_format):
 
 
 @pytest.mark.parametrize("weight_format", WEIGHT_FORMATS)
+@pytest.mark.sweep(4)
 def test_matmul_is_bit_identical_across_thread_counts_and_small_batches(outputs, weight_format):
     _, one_thread, two_threads = outputs[weight_format]
     assert one_thread == two_threads

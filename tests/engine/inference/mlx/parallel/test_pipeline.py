@@ -63,6 +63,7 @@ def test_split_logits_equal_single_rank(folders, size, names):
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", MODEL_NAMES)
+@pytest.mark.sweep(10)
 def test_single_rank_logits_match_mlx_lm(folders, name):
     """`Stage` must apply the final norm, LM head and KV cache as the original model does."""
     folder = folders[MODEL_NAMES.index(name)]
