@@ -15,6 +15,7 @@ from exo_cli.engine.core.consensus.election import Election
 from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS
 from exo_cli.engine.core.consensus.handlers import PeerRequestHandler
 from exo_cli.engine.core.consensus.identity import IdentityGuard
+from exo_cli.engine.core.consensus.progress import ProgressTracker
 from exo_cli.engine.core.consensus.routes import RouteTable
 from exo_cli.engine.core.consensus.terms import next_epoch_term
 from exo_cli.engine.core.events import By
@@ -37,6 +38,7 @@ from exo_cli.engine.node.downloads import DownloadManager
 from tests.engine.core.consensus import test_identity, test_replica
 from tests.engine.node import test_executor
 from tests.sim import test_rejoin
+from tests.sim.backups import take_backup
 from tests.sim.invariants import check_all
 from tests.sim.mutations import skip_replication_wait
 from tests.sim.search.cases import CASES
@@ -279,6 +281,56 @@ def lone_node_does_not_bootstrap_against_a_better_master():
     assert not node.replica.is_master
 
 
+def restore_the_only_voter(cluster, backup):
+    """Restore `n1` to when `n0` was the only voter. Each log then names only the other node."""
+    n0, n1 = cluster.nodes
+    assert n0.replica.state.voters == ("n1",)
+    backup.restore()
+    n1.start()
+    assert n1.replica.state.voters == ("n0",)
+    cluster.run(LOST_SECONDS + 5)
+
+
+def non_voter_is_elected_if_its_voters_do_not_know_that_they_are():
+    for is_strict in (False, True):
+        cluster = Cluster(2, is_strict=is_strict)
+        backup = take_backup(cluster.nodes[1])
+        cluster.submit(PromoteNode(node_id="n1"))
+        placed = cluster.place()
+        restore_the_only_voter(cluster, backup)
+        assert cluster.nodes[0].replica.is_master
+        assert [instance.placement_id for instance in cluster.settle()] == [placed]
+
+
+def let_only_voters_campaign(patch):
+    patch.setattr(Election, "_have_voters_stalled", lambda *_: False)
+
+
+def strict_cluster_can_recover_if_its_voter_was_restored_to_an_earlier_epoch():
+    cluster = Cluster(2, is_strict=True)
+    n0, n1 = cluster.nodes
+    backup = take_backup(n1)
+    n0.kill()
+    cluster.run(LOST_SECONDS + 5)
+    cluster.submit(PromoteNode(node_id="n1", force=True), via=1)
+    n0.start()
+    cluster.run(8)
+    placed = cluster.place()
+    restore_the_only_voter(cluster, backup)
+    assert n0.replica.blocking_voters(n0.now().seconds) == ["n1"]
+    cluster.submit(PromoteNode(node_id="n0", force=True))
+    assert n0.replica.is_master
+    assert n1.replica.is_member
+    assert [instance.placement_id for instance in n1.replica.state.instances.values()] == [placed]
+
+
+def count_on_votes_from_earlier_epochs(patch):
+    def list_possible_supporters(self, now):
+        return {self._context.node_id, *self._context.membership.live_peers(now)}
+
+    patch.setattr(ProgressTracker, "list_possible_supporters", list_possible_supporters)
+
+
 MUTATIONS = {
     voter_ignores_heartbeat_of_earlier_master: follow_earlier_masters,
     voter_ignores_records_of_earlier_master: follow_earlier_masters,
@@ -299,6 +351,8 @@ MUTATIONS = {
     master_with_a_full_disk_resigns_when_its_follower_wakes: stay_unsubscribed_after_a_timeout,
     master_subscribes_to_a_probed_peer_that_follows_it: stay_unsubscribed_from_probed_followers,
     lone_node_does_not_bootstrap_against_a_better_master: campaign_against_any_rival,
+    non_voter_is_elected_if_its_voters_do_not_know_that_they_are: let_only_voters_campaign,
+    strict_cluster_can_recover_if_its_voter_was_restored_to_an_earlier_epoch: count_on_votes_from_earlier_epochs,
 }
 
 

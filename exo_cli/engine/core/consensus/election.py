@@ -126,7 +126,7 @@ class Election:
         state = self._context.state
         if not state.is_strict:
             return False
-        return not state.is_majority([self._context.node_id, *self._context.membership.live_peers(now)])
+        return not state.is_majority(self._progress.list_possible_supporters(now))
 
     def tick(self, now: Now, slept_seconds: float, effects: Effects) -> None:
         """Run the timers of this node's role: a master checks its quorum, and a follower may try to become master."""
@@ -188,8 +188,9 @@ class Election:
             return
         if not is_successor:
             if context.node_id not in state.voters:
-                return
-            if len(state.voters) > 1 or state.successor:
+                if not self._have_voters_stalled(now.seconds):
+                    return
+            elif len(state.voters) > 1 or state.successor:
                 # Voters take turns. The previous master is last, because it was just unreachable.
                 order = sorted(state.voters, key=lambda node_id: (node_id == state.master, node_id))
                 timeout_seconds = TRANSFER_TIMEOUT_SECONDS if state.successor else SUSPECT_SECONDS
@@ -197,6 +198,19 @@ class Election:
                     return
         if self._current_campaign is None or now.seconds > self._current_campaign.deadline:
             self._campaign(now, effects, pre_vote=True)
+
+    def _have_voters_stalled(self, now: float) -> bool:
+        """Return whether a reachable majority has elected nobody for long, and this node has the best claim.
+
+        Only this node's log may say that they are voters, so it must campaign without being one (Raft thesis, 4.2.2).
+        """
+        context = self._context
+        if context.facts.is_client or now - context.last_master_contact <= LOST_SECONDS:
+            return False
+        live_peers = context.membership.live_peers(now)
+        stable_peers = [node_id for node_id, peer in live_peers.items() if now - peer.alive_since > LOST_SECONDS]
+        own, *peers = self._list_contenders(now)
+        return context.state.is_majority(stable_peers) and self._prevails(own, peers)
 
     def would_lose_to_rival(self, now: float) -> bool:
         """Return whether this node would be deposed at once, even if every live peer of its epoch followed it."""

@@ -102,13 +102,25 @@ class ProgressTracker:
         peers = self._context.membership.live_peers(now).values()
         return state.is_strict and any(term_epoch(peer.term) > term_epoch(state.term) for peer in peers)
 
+    def list_possible_supporters(self, now: float) -> set[str]:
+        """Return this node and the live peers that could follow it, or vote for it.
+
+        A peer that was restored to an earlier epoch can follow a master, but votes only within that epoch.
+        """
+        context = self._context
+        peers = context.membership.live_peers(now)
+        if context.is_master:
+            return {context.node_id, *peers}
+        epoch = term_epoch(context.state.term)
+        return {context.node_id, *(node_id for node_id, peer in peers.items() if term_epoch(peer.term) >= epoch)}
+
     def blocking_voters(self, now: float) -> list[str]:
         """Return the unreachable voters of a strict cluster that has lost its quorum, or else []."""
         context = self._context
         waited_seconds = now - context.last_master_contact
         if not context.state.is_strict or waited_seconds <= QUORUM_GRACE_SECONDS:
             return []
-        reached = {context.node_id, *context.membership.live_peers(now)}
+        reached = self.list_possible_supporters(now)
         if context.is_master and waited_seconds > QUORUM_TIMEOUT_SECONDS:
             reached = set(self.match_indexes(now))
         if not context.state.is_majority(reached):
