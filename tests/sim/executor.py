@@ -262,7 +262,19 @@ class SimExecutor:
 
     def _warm_up(self, process: SimRunner) -> None:
         self.report_status(process, "WarmingUp")
-        self._wait_for_group(process, "WarmingUp", {"WarmingUp", "Ready", "Running"}, "Ready")
+
+        def report_compiling() -> None:
+            if process.status == "WarmingUp":
+                self.report_status(process, "WarmingUp", is_compiling=True)
+
+        def finish() -> None:
+            self._wait_for_group(process, "WarmingUp", {"WarmingUp", "Ready", "Running"}, "Ready")
+
+        if seconds := self.world.compile_seconds:
+            self.world.call_later(seconds / 4, report_compiling)
+            self.world.call_later(seconds, finish)
+        else:
+            finish()
 
     def _wait_for_group(
         self, process: SimRunner, phase: str, required_statuses: set[str], next_status: str, elapsed: float = 0.0

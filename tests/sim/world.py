@@ -72,6 +72,7 @@ class World:
         self.has_hardware = False
         self.has_restores = False
         self.fallbacks: tuple[dict[str, str], ...] = ()
+        self.compile_seconds = 0.0
         self.has_permanent_errors = False
         self.has_failure_causes = False
         self.gpu_fractions: dict[str, float] = {}

@@ -97,7 +97,7 @@ class FakeRunner:
         self._pending_commands.append(command)
         self._wake()
 
-    def ping(self) -> None:
+    def ping(self, *, is_group_compiling: bool = False) -> None:
         """There is no process to judge."""
 
     def fail(self, error: str, *, is_network_error: bool = False) -> None:

@@ -336,7 +336,7 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
     status_fields = vars(status)
     if server := status_fields.get("server"):
         _update_foreign_instance(state, runner_id, server)
-    elif not status_fields.get("fallbacks") and not status_fields.get("cache_format"):
+    elif not (status_fields.get("fallbacks") or status_fields.get("cache_format") or status_fields.get("is_compiling")):
         status = _INTERNED_STATUSES.get(type(status), status)  # It carries no data, so interning it saves memory.
 
     # While the runner's process (`attempt`) stays the same, keep what that process reported earlier.

@@ -61,10 +61,15 @@ class RunnerLoaded(FrozenModel):
     device_bytes: tuple[Bytes, ...] = Field(default=(), max_length=MAX_DEVICES)
 
 
-class RunnerWarmingUp(FrozenModel):
-    """The runner is executing a warmup request."""
+class RunnerWarmingUp(SparseModel):
+    """The runner is executing a warmup request.
+
+    Here and in a serving runner, `is_compiling` means that the work waits for GPU kernels to be compiled. It is absent
+    before format 12.
+    """
 
     type: Literal["RunnerWarmingUp"] = "RunnerWarmingUp"
+    is_compiling: bool = False
 
 
 class RunnerReady(SparseModel):
@@ -74,18 +79,20 @@ class RunnerReady(SparseModel):
     fallbacks: Annotated[tuple[Fallback, ...], Field(max_length=len(FallbackKind))] = ()
     server: ServerStatus | None = None
     cache_format: str = ""
+    is_compiling: bool = False
 
 
 class RunnerRunning(SparseModel):
     """The runner is serving at least one request. Reported after one second of activity.
 
-    Only rank 0 logs it, so that a request's cost in the log does not grow with the number of ranks.
+    Other ranks than 0 log it only when they compile, so that a request's cost in the log does not grow with them.
     """
 
     type: Literal["RunnerRunning"] = "RunnerRunning"
     fallbacks: Annotated[tuple[Fallback, ...], Field(max_length=len(FallbackKind))] = ()
     server: ServerStatus | None = None
     cache_format: str = ""
+    is_compiling: bool = False
 
 
 class RunnerShuttingDown(FrozenModel):
@@ -171,11 +178,16 @@ REACHABLE = _transitive_closure()
 
 def is_valid_transition(earlier: str, later: str) -> bool:
     """Return whether status `later` is reachable from `earlier` within one attempt, allowing skipped steps."""
-    return later in REACHABLE[earlier] or (earlier == later == "RunnerLoading")
+    return later in REACHABLE[earlier] or (earlier == later and later in {"RunnerLoading", "RunnerWarmingUp"})
 
 
 PRE_LOAD_STATUSES = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnected"})
 SERVING = frozenset({"RunnerReady", "RunnerRunning"})
+
+
+def is_compiling(status: RunnerStatus | None) -> bool:
+    """Return whether a status says that the runner is compiling GPU kernels."""
+    return isinstance(status, RunnerWarmingUp | RunnerReady | RunnerRunning) and status.is_compiling
 
 
 def get_fallbacks(status: RunnerStatus | None) -> tuple[Fallback, ...]:

@@ -22,7 +22,7 @@ from exo_cli.engine.core.instance import Instance, Shard, Tuning
 from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.memory_limits import MemoryLimit
 from exo_cli.engine.core.observed_speeds import ObservedSpeed
-from exo_cli.engine.core.runners import SERVING, RunnerStatus
+from exo_cli.engine.core.runners import SERVING, RunnerStatus, is_compiling
 from exo_cli.engine.core.tasks import Task
 from exo_cli.engine.core.topology import Edge, NodeFacts
 
@@ -354,6 +354,15 @@ def is_serving(state: State, instance: Instance, *, ignoring: str = "") -> bool:
         if not is_runner_serving and shard.runner_id != ignoring:
             return False
     return True
+
+
+def find_compiling_node(state: State, instance: Instance) -> str | None:
+    """Return the ID of a node on which one of an instance's runners is compiling GPU kernels, or None."""
+    for shard in instance.shards:
+        runner = state.runners.get(shard.runner_id)
+        if runner is not None and is_compiling(runner.status):
+            return shard.node_id
+    return None
 
 
 def has_busy_neighbor(state: State, instance: Instance) -> bool:

@@ -24,8 +24,11 @@ class RunnerHandle(Protocol):
     async def send(self, command: RunnerCommand) -> None:
         """Send a command to the runner. Raises BrokenResourceError if the process has exited."""
 
-    def ping(self) -> Liveness | None:
-        """Ask for a sign of life, and return those since the last call. None means that they cannot be judged now."""
+    def ping(self, *, is_group_compiling: bool = False) -> Liveness | None:
+        """Ask for a sign of life, and return those since the last call. None means that they cannot be judged now.
+
+        `is_group_compiling` means that the runner may have to wait, because one of the ranks is compiling GPU kernels.
+        """
 
     def fail(self, error: str, *, is_network_error: bool = False) -> None:
         """Kill the runner. Its last report is RunnerFailed with this message."""

@@ -20,7 +20,14 @@ from exo_cli.engine.core.placement.engines import runs_on_cpu
 from exo_cli.engine.core.placement.ledger import find_overcommitments, spare_cache_bytes, without_instances
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.rdma import device_matrix
-from exo_cli.engine.core.runners import RunnerFailed, RunnerIdle, RunnerRunning, RunnerShutdown, RunnerStatus
+from exo_cli.engine.core.runners import (
+    RunnerFailed,
+    RunnerIdle,
+    RunnerRunning,
+    RunnerShutdown,
+    RunnerStatus,
+    is_compiling,
+)
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner
 from exo_cli.engine.core.state import State, has_busy_neighbor
 from exo_cli.engine.core.tasks import (
@@ -345,7 +352,8 @@ class ActionExecutor:
     async def _report_status(self, process: _RunnerProcess, status: RunnerStatus) -> None:
         """Pass a status to the replica. An idle rank of a split model first gets a ring port, or fails without one."""
         runner = process.local
-        if isinstance(status, RunnerRunning) and runner.shard.rank != 0:
+        is_compiling_unchanged = is_compiling(status) == is_compiling(runner.status)
+        if isinstance(status, RunnerRunning) and runner.shard.rank != 0 and is_compiling_unchanged:
             return  # Only rank 0 logs this status, so that more ranks do not add log records to each request.
         if isinstance(status, RunnerIdle) and runner.shard.world_size > 1:
             endpoint = self._reserve_ring_endpoint(process)

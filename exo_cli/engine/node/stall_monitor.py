@@ -10,6 +10,7 @@ from exo_cli.engine.core.engines import ENGINES, engine_name
 from exo_cli.engine.core.health import Condition, ConditionKind
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.planner import LocalRunner
+from exo_cli.engine.core.state import find_compiling_node
 from exo_cli.engine.node.conditions import ConditionBoard
 from exo_cli.engine.node.contracts import RunnerHandle
 from exo_cli.engine.runner.stall_detector import SAMPLE_SECONDS, UNREACHABLE_SECONDS, Stall, StallDetector
@@ -76,7 +77,8 @@ class StallMonitor:
 
     def _check_runner(self, watched: _WatchedRunner, runner: LocalRunner, handle: RunnerHandle) -> None:
         """Sample one runner, update its condition, and kill it if its stall cannot recover."""
-        if (liveness := handle.ping()) is None:
+        is_group_compiling = find_compiling_node(self._replica.state, runner.instance) is not None
+        if (liveness := handle.ping(is_group_compiling=is_group_compiling)) is None:
             return  # The runner is stopping, or its latest reports have not been read yet.
         # Engines start child processes only during setup. The first sample of a ready runner finds the last children.
         was_ready_at_last_sample = watched.is_ready

@@ -3,7 +3,7 @@
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.runners import RunnerLoading
+from exo_cli.engine.core.runners import RunnerLoading, is_compiling
 from exo_cli.engine.core.state import State
 from exo_cli.engine.store.lookup import is_hub_model
 
@@ -51,4 +51,6 @@ def _describe_phase(state: State, instance: Instance, node_id: str, runner_id: s
             "total": status.total_layers,
             "unit": "layers",
         }
+    if is_compiling(status):
+        return {"node_id": node_id, "phase": "compiling kernels"}
     return {"node_id": node_id, "phase": _PHASES.get(status.type, "stopping")}

@@ -95,6 +95,7 @@ from exo_cli.engine.runner.worker import (
     Worker,
     detach_stdio_pipes,
 )
+from exo_cli.engine.system.gpu.kernel_compiler import CompilerMonitor
 from exo_cli.engine.system.imports import pause_gc_for_imports
 from exo_cli.engine.system.machine.macos_memory import build_residency_environment
 from exo_cli.engine.system.machine.numa import interleave_memory
@@ -122,6 +123,7 @@ class RunnerLoop:
         self._precision_note: str | None = None
         self._cache_format = ""
         self._ring_probe: RingProbe | None = None
+        self._compiler: CompilerMonitor | None = None
         self._import_lock = threading.Lock()
         inbox.on_ping = self._answer_ping
         inbox.on_transfer = lambda command: threading.Thread(target=self._transfer, args=[command], daemon=True).start()
@@ -287,6 +289,7 @@ class RunnerLoop:
     def _warm_up(self, command: Warmup) -> None:
         self._require_status(command, "RunnerLoaded")
         self._report_status(RunnerWarmingUp())
+        self._compiler = CompilerMonitor()  # The engine has loaded its libraries by now.
         self._engine.warmup(self._inbox.is_stopping)
         # Exempt the live objects from later collections, which would pause every stream to scan the model.
         gc.collect()
@@ -340,7 +343,7 @@ class RunnerLoop:
             self._inbox.call_between_steps(self._report_memory)
 
     def _answer_ping(self) -> None:
-        """Send a Pong with the state of the ring and of the engine's server, if any. The inbox's thread calls this."""
+        """Send a Pong with the state of any ring, server and kernel compiler. The inbox's thread calls this."""
         probe = self._ring_probe
         engine = self._assigned_engine
         pong = Pong()
@@ -350,6 +353,8 @@ class RunnerLoop:
         has_task = self._worker is not None and not self._inbox.is_idle()  # It may still wait behind an idle prefill.
         if has_task and isinstance(engine, ServerEngine) and not engine.poll_server():
             pong = pong.model_copy(update={"is_server_silent": True})
+        if self._compiler is not None and self._compiler.poll():
+            pong = pong.model_copy(update={"is_compiling": True})
         self._writer.send(pong)
 
     def _report_if_idle(self) -> None:

@@ -9,7 +9,8 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 
 from exo_cli.engine.core.errors import ExitCode
@@ -17,6 +18,7 @@ from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.model_files import load_optional_model_json
 from exo_cli.engine.store.hub.preflight import HEADERS_ONLY_FLAG, SPLIT_REPORT_FLAG
+from exo_cli.engine.system.gpu.kernel_compiler import COMPILE_REPORT_SECONDS, COMPILING_LINE, CompilerMonitor
 
 _CHECK_EXIT_CODES = {
     "bad_model": ExitCode.BAD_DATA,
@@ -44,7 +46,9 @@ def run_measure_speed(threads: str, cpu_dtype: str) -> int:
     from exo_cli.engine.inference.mlx.speed import measure_speed
 
     def measure() -> None:
-        sys.stdout.write(json.dumps(measure_speed(int(threads), int8_activations=cpu_dtype == "auto")) + "\n")
+        with _reporting_compilation():
+            speeds = measure_speed(int(threads), int8_activations=cpu_dtype == "auto")
+        sys.stdout.write(json.dumps(speeds) + "\n")
 
     return _run_model_job(measure)
 
@@ -71,7 +75,12 @@ def run_self_test_baseline() -> int:
     """Print mlx-lm's speed on the self-test's models as one JSON line and return the exit code."""
     from exo_cli.engine.inference.mlx.self_test.reference import measure_baseline
 
-    return _run_model_job(lambda: sys.stdout.write(json.dumps(measure_baseline()) + "\n"))
+    def measure() -> None:
+        with _reporting_compilation():
+            baseline = measure_baseline()
+        sys.stdout.write(json.dumps(baseline) + "\n")
+
+    return _run_model_job(measure)
 
 
 def run_self_test_llamacpp(folder: str, *devices: str) -> int:
@@ -187,6 +196,25 @@ def _run_model_job(job: Callable[[], object]) -> int:
         sys.stderr.write(f"{error}\n")
         return 1
     return 0
+
+
+@contextmanager
+def _reporting_compilation() -> Iterator[None]:
+    """Print `COMPILING_LINE` for each interval in which this block compiles GPU kernels."""
+    compiler, is_done = CompilerMonitor(), threading.Event()
+
+    def report() -> None:
+        while not is_done.wait(COMPILE_REPORT_SECONDS):
+            if compiler.poll():
+                os.write(sys.stdout.fileno(), COMPILING_LINE)
+
+    thread = threading.Thread(target=report, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_done.set()
+        thread.join()
 
 
 def _exit_with_parent(parent_pid: int) -> None:

@@ -247,6 +247,7 @@ class Pong(FrozenModel):
         unreachable_rank: A neighbor that has acknowledged none of this rank's data since the last Ping.
         redials: Whether the engine replaces a dead ring connection by itself.
         is_server_silent: Whether the engine's server has not answered since the last Ping, although it has work.
+        is_compiling: Whether the process has compiled GPU kernels since the last Ping.
     """
 
     type: Literal["Pong"] = "Pong"
@@ -254,6 +255,7 @@ class Pong(FrozenModel):
     unreachable_rank: int | None = None
     redials: bool = False
     is_server_silent: bool = Field(default=False, exclude_if=lambda value: not value)
+    is_compiling: bool = Field(default=False, exclude_if=lambda value: not value)
 
 
 Report = Annotated[StatusReport | Step | Done | Transferred | Memory | Pong, Field(discriminator="type")]

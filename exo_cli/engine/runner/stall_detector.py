@@ -161,7 +161,8 @@ class StallDetector:
 
     def _time_decode_step(self, liveness: Liveness, activity: Activity) -> None:
         """Update the compute time of the current decode step and of the longest finished step."""
-        if liveness.phase != "decoding":
+        is_compiling = liveness.pong is not None and liveness.pong.is_compiling
+        if liveness.phase != "decoding" or is_compiling:
             self._current_step_seconds = 0.0
             return
         has_reported_progress = liveness.n_reports != self._n_reports_at_last_sample

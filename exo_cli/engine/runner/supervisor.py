@@ -29,7 +29,16 @@ from exo_cli.engine.core.engines import engine_profile
 from exo_cli.engine.core.errors import BadDataError, ExitCode, FailedError
 from exo_cli.engine.core.failure_causes import Defect, FailureCause
 from exo_cli.engine.core.hints import Hint
-from exo_cli.engine.core.runners import OUTPUT_HEADING_PREFIX, OutputSection, RunnerFailed, RunnerShutdown, RunnerStatus
+from exo_cli.engine.core.runners import (
+    OUTPUT_HEADING_PREFIX,
+    OutputSection,
+    RunnerFailed,
+    RunnerReady,
+    RunnerRunning,
+    RunnerShutdown,
+    RunnerStatus,
+    RunnerWarmingUp,
+)
 from exo_cli.engine.core.scrubbing import summarize_crash
 from exo_cli.engine.runner.launch import RUNNER_ARGV, Launch, StandbyRunner, build_environment, open_runner
 from exo_cli.engine.runner.native_errors import classify_native_error
@@ -288,7 +297,7 @@ class RunnerSupervisor:
         self._logged_section: OutputSection | None = None
         self._postmortem = Postmortem(process.pid)
         self._outbox, self._commands = trio.open_memory_channel[RunnerCommand](16)
-        self._phase: str | None = None
+        self._status: RunnerStatus | None = None  # The last that was forwarded.
         self._final_status: RunnerStatus | None = None
         self._has_reported_failure = False
         self._is_handling_reports = False
@@ -307,12 +316,13 @@ class RunnerSupervisor:
         self._request_stop()
         await self._exited.wait()
 
-    def ping(self) -> Liveness | None:
+    def ping(self, *, is_group_compiling: bool = False) -> Liveness | None:
         """Return the runner's current liveness, and send a new Ping if it has answered the last one.
 
         Return None if the runner is stopping. Also return None while this supervisor is still handling the runner's
         reports, because the liveness would miss any progress in the unread reports.
         """
+        self._watchdog.is_group_compiling = is_group_compiling
         if self._is_handling_reports or self._stopping.is_set():
             return None
         self._postmortem.sample()  # Keeps the system's OOM kill counts recent.
@@ -366,7 +376,8 @@ class RunnerSupervisor:
             message += f"; see exo runners logs {runner_id}"
             if self._has_reported_failure:
                 self._write_log(f"{full_message}\n".encode(errors="replace"))
-        status = status.model_copy(update={"error_message": message, "phase": status.phase or self._phase})
+        last_phase = self._status.type if self._status else None
+        status = status.model_copy(update={"error_message": message, "phase": status.phase or last_phase})
         status = await self._postmortem.explain(status, code)
         self._section = OutputSection.EXIT  # Log the cause, which a killed runner cannot do itself.
         self._write_log(f"runner failed: {status.error_message}\n".encode(errors="replace"))
@@ -459,8 +470,8 @@ class RunnerSupervisor:
         """
         self._watchdog.on_report(report)
         if isinstance(report, Pong):
-            return  # Only the watchdog needs it.
-        if not isinstance(report, StatusReport):
+            await self._report_compiling(on_report)
+        elif not isinstance(report, StatusReport):
             await on_report(report)
         elif isinstance(report.status, RunnerFailed):
             if self._final_status is None:
@@ -472,8 +483,15 @@ class RunnerSupervisor:
             self._final_status = self._final_status or RunnerFailed(error_message="the runner shut down unexpectedly")
             self._stopping.set()
         else:
-            self._phase = report.status.type
+            self._status = report.status
             await on_report(report)
+
+    async def _report_compiling(self, on_report: Callable[[Report], Awaitable[None]]) -> None:
+        """Repeat the runner's status if it has begun or ceased to compile kernels, which only its Pongs tell."""
+        status, is_compiling = self._status, self._watchdog.is_compiling
+        if isinstance(status, RunnerWarmingUp | RunnerReady | RunnerRunning) and status.is_compiling != is_compiling:
+            self._status = status.model_copy(update={"is_compiling": is_compiling})
+            await on_report(StatusReport(status=self._status))
 
     async def _read_stderr(self) -> None:
         while chunk := await self._stderr.receive():

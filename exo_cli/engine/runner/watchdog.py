@@ -26,8 +26,11 @@ from exo_cli.engine.runner.protocol import (
     Transferred,
     Warmup,
 )
+from exo_cli.engine.system.gpu.kernel_compiler import MAX_COMPILE_SECONDS
 from exo_cli.engine.system.process_activity import read_stall_override
 
+_MIN_COMPILING_PONGS = 2
+"""A shorter compilation holds nothing up."""
 # For each setup command: the status that completes it, the name of the phase, and its timeout.
 _SETUP_PHASES: dict[type[RunnerCommand], tuple[type[RunnerStatus], str, Callable[[StallTimeouts], float]]] = {
     Assign: (RunnerIdle, "starting", lambda timeouts: timeouts.starting),
@@ -42,7 +45,8 @@ class StallTimeouts:
     """Seconds without progress after which a runner is killed, by phase.
 
     The limits are generous to spare healthy runners: a prefill chunk can take minutes on a slow CPU, and loading may
-    involve a conversion or a sleeping disk. Only accepting a request takes no work.
+    involve a conversion or a sleeping disk. Only accepting a request takes no work. While the runner or another rank
+    compiles GPU kernels, the time counts only toward `compiling`.
     """
 
     starting: float = 120.0
@@ -52,6 +56,7 @@ class StallTimeouts:
     prefill: float = 600.0
     decoding: float = 180.0
     accepting: float = 60.0
+    compiling: float = MAX_COMPILE_SECONDS
 
     @classmethod
     def from_environment(cls, environ: Mapping[str, str] = os.environ) -> StallTimeouts:
@@ -90,7 +95,9 @@ class Watchdog:
         self._is_request_unconfirmed = False  # The runner got a request while idle, and has not yet confirmed it.
         self._may_be_prefilling = False  # A chunk of idle prefill can delay that confirmation.
         self._is_nonzero_rank = self._is_rpc_server = False
-        self._silent_seconds = 0.0
+        self._silent_seconds = self._compiling_seconds = 0.0
+        self._n_compiling_pongs = 0  # In a row, and without progress between them.
+        self.is_group_compiling = False
         self._n_reports = 0
         # None means that a Ping is unanswered. No Ping has been sent yet, so start with a blank answer.
         self._pong: Pong | None = Pong()
@@ -106,6 +113,11 @@ class Watchdog:
     def is_connecting(self) -> bool:
         """Whether the runner waits for the other ranks to connect."""
         return self._pending_setup is Connect
+
+    @property
+    def is_compiling(self) -> bool:
+        """Whether the runner's work waits for it to compile GPU kernels."""
+        return self._n_compiling_pongs >= _MIN_COMPILING_PONGS
 
     def on_command(self, command: RunnerCommand) -> None:
         """Record what the runner must do in response to a command: a setup phase, a Pong or a task."""
@@ -128,6 +140,7 @@ class Watchdog:
         """Update the outstanding work, and reset the stall timer if the report shows progress. A Pong does not."""
         if isinstance(report, Pong):
             self._pong = report
+            self._n_compiling_pongs = self._n_compiling_pongs + 1 if report.is_compiling else 0
             return
         if isinstance(report, Transferred):  # Its thread runs even if the engine is stuck.
             return
@@ -137,7 +150,8 @@ class Watchdog:
             self._decoding.discard(report.task_id)
             if not is_oldest_task:  # It may only have been queued, so its end shows no progress.
                 return
-        self._silent_seconds = 0.0
+        self._silent_seconds = self._compiling_seconds = 0.0
+        self._n_compiling_pongs = 0
         self._n_reports += 1
         if isinstance(report, Step):  # A task's first token ends its prefill.
             self._decoding.update(text.task_id for text in report.texts if text.tokens)
@@ -159,8 +173,13 @@ class Watchdog:
         """Advance the stall timer by `seconds`. Return an error message if the phase has timed out, or else None."""
         phase, limit = self._phase_and_timeout()
         if phase is None:
-            self._silent_seconds = 0.0
+            self._silent_seconds = self._compiling_seconds = 0.0
             return None
+        if self.is_compiling or self.is_group_compiling:
+            self._compiling_seconds += seconds
+            if self._compiling_seconds < self._timeouts.compiling:
+                return None
+            return f"no progress for {self._compiling_seconds:.0f} s while compiling GPU kernels"
         self._silent_seconds += seconds
         if self._silent_seconds < limit:
             return None

@@ -32,9 +32,8 @@ def test_status_tags_match_class_names():
 def test_transitions_move_forward_and_may_skip_steps(earlier, later):
     source, target = f"Runner{STARTUP_ORDER[earlier]}", f"Runner{STARTUP_ORDER[later]}"
     both_serving = {source, target} <= SERVING
-    assert is_valid_transition(source, target) == (
-        later > earlier or both_serving or source == target == "RunnerLoading"
-    )
+    repeats_with_details = source == target and source in {"RunnerLoading", "RunnerWarmingUp"}
+    assert is_valid_transition(source, target) == (later > earlier or both_serving or repeats_with_details)
 
 
 @pytest.mark.parametrize("name", NAMES)

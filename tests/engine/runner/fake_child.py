@@ -62,6 +62,21 @@ def healthy(ignore_stop=False):
     os._exit(0)
 
 
+def compiles():
+    """Compile during the first three Pings of the warm-up, and become ready at the fourth."""
+    n_pings = 0
+    for order in map(json.loads, sys.stdin):
+        if order["type"] == "Warmup":
+            status("RunnerWarmingUp")
+        elif order["type"] == "Ping":
+            n_pings += 1
+            report(type="Pong", is_compiling=n_pings <= 3)
+            if n_pings == 4:
+                status("RunnerReady")
+        else:
+            handle_command(order, set())
+
+
 def ignores_stop():
     healthy(ignore_stop=True)
 

@@ -187,7 +187,7 @@ def test_queued_request_starts_without_new_status_report():
 
 @pytest.mark.parametrize(
     ("value", "expected"),
-    [("2", StallTimeouts(*[2] * 7)), ("2000", StallTimeouts(*[2000] * 7)), ("inf", StallTimeouts(*[float("inf")] * 7))]
+    [("2", StallTimeouts(*[2] * 8)), ("2000", StallTimeouts(*[2000] * 8)), ("inf", StallTimeouts(*[float("inf")] * 8))]
     + [(text, StallTimeouts()) for text in ("", "x", "-1", "nan", "0")],
 )
 def test_environment_overrides_stall_timeouts(value, expected):

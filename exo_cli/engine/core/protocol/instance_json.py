@@ -21,7 +21,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.device_json import reservation_items
 from exo_cli.engine.core.protocol.fallback_json import fallback_items
 from exo_cli.engine.core.runners import SERVING, RunnerFailed, RunnerLoading
-from exo_cli.engine.core.state import Failures, Runner, State
+from exo_cli.engine.core.state import Failures, Runner, State, find_compiling_node
 
 _STATUS_DESCRIPTIONS = {
     "RunnerIdle": "has started",
@@ -304,6 +304,8 @@ def instance_status(state: State, instance: Instance) -> tuple[str, str]:
             if instance.is_foreign:  # Its count only signals that the load is active.
                 return "loading", "waiting for its server"
             return "loading", f"loading layer {runner.status.layers_loaded}/{runner.status.total_layers}"
+    if compiling := describe_compiling(state, instance):
+        return "loading", compiling
     if blocked_edge := find_blocked_hop(state, instance):
         return "loading", describe_blocked_port(state, blocked_edge)
     if failures is not None:
@@ -311,6 +313,13 @@ def instance_status(state: State, instance: Instance) -> tuple[str, str]:
     if rank_statuses := _describe_ranks(runners):
         return "loading", rank_statuses
     return "pending", "waiting for runners"
+
+
+def describe_compiling(state: State, instance: Instance) -> str | None:
+    """Say where an instance waits for GPU kernels, or return None if it does not."""
+    if (node_id := find_compiling_node(state, instance)) is None:
+        return None
+    return f"compiling GPU kernels on {state.name_of(node_id)} for the first time, which can take minutes"
 
 
 def _find_download_status(state: State, instance: Instance) -> tuple[str, str] | None:

@@ -7,6 +7,7 @@ from exo_cli.engine.core.images import ImageProgress
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.instance_json import describe_compiling
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES
 from exo_cli.engine.rpc.context import RpcContext
@@ -93,6 +94,8 @@ class RequestProgress:
 
     def _describe_task(self, instance: Instance) -> str:
         """Say what the task is doing, judging by the last frame that its runner sent."""
+        if compiling := describe_compiling(self._node.state, instance):
+            return compiling
         hosts = ", ".join(self._node.state.name_of(node_id) for node_id in instance.node_ids)
         match self._frame:
             case ProgressChunk(progress=PrefillProgress(prefilled_tokens=done, prompt_tokens=total)):

@@ -29,6 +29,7 @@ from exo_cli.engine.rpc.node_json import no_master_error
 from exo_cli.engine.rpc.peers import call_peer, peer_address
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.json_job import run_json_job
+from exo_cli.engine.system.gpu.kernel_compiler import MAX_COMPILE_SECONDS
 from exo_cli.engine.system.software.installation import backend_install_command
 
 _JOB_SECONDS = 300.0
@@ -151,7 +152,10 @@ class SelfTestHandlers:
             exclusion_reason = report["detail"]
             if exclusion_reason:
                 continue
-            await emit({"type": "progress", "text": f"{report['node']}: timing mlx-lm"})
+            text = f"{report['node']}: timing mlx-lm"
+            if "mlx_cuda" in runner.facts[node_id].backends:
+                text += ", which takes minutes if it must first compile GPU kernels"
+            await emit({"type": "progress", "text": text})
             status = await self._time_and_test(node_id, report, runner)
             if status == "ok":  # With a failed node, a split could not tell a bad link from a bad node.
                 passed_node_ids.append(node_id)
@@ -164,7 +168,7 @@ class SelfTestHandlers:
     async def _time_and_test(self, node_id: str, item: rpc.SelfTestNode, runner: TrialRunner) -> rpc.SelfTestStatus:
         """Time stock mlx-lm on a node and run each model there. Update the node's `item`, and return its status."""
         try:
-            baseline = await self._measure_baseline(node_id)
+            baseline = await self._measure_baseline(node_id, runner.facts[node_id].backends)
         except ExoError as error:
             item["detail"] = f"cannot time mlx-lm: {await redact_message(error.message, self._node.state)}"
             speeds = {}  # The trials still run, without a speed to compare with.
@@ -180,10 +184,13 @@ class SelfTestHandlers:
         item["status"] = combine_statuses(statuses)
         return item["status"]
 
-    async def _measure_baseline(self, node_id: str) -> rpc.SelfTestBaseline:
+    async def _measure_baseline(self, node_id: str, backends: Sequence[str]) -> rpc.SelfTestBaseline:
         if node_id == self._node.node_id:
             return await self.self_test_baseline({}, None)
-        reply = await call_peer(self._node, peer_address(self._node, node_id), rpc.self_test_baseline(), _JOB_SECONDS)
+        seconds = _JOB_SECONDS
+        if "mlx_cuda" in backends:
+            seconds += MAX_COMPILE_SECONDS
+        reply = await call_peer(self._node, peer_address(self._node, node_id), rpc.self_test_baseline(), seconds)
         if (baseline := sanitize_item(rpc.SelfTestBaseline, reply)) is None:
             raise FailedError("invalid response")
         return cast("rpc.SelfTestBaseline", baseline)

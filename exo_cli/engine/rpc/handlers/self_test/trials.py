@@ -2,8 +2,9 @@
 
 import logging
 from collections import defaultdict
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -20,6 +21,7 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.engines import has_gpu
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import DeleteInstance, PlaceInstance
+from exo_cli.engine.core.protocol.instance_json import instance_status
 from exo_cli.engine.core.protocol.self_test import (
     CONTEXT_TOKENS,
     KV_BITS,
@@ -31,6 +33,7 @@ from exo_cli.engine.core.protocol.self_test import (
     compare_logprobs,
 )
 from exo_cli.engine.core.scheduler.placement_policy import resolve_transport
+from exo_cli.engine.core.state import find_compiling_node
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.rpc.context import RpcContext
@@ -45,11 +48,14 @@ from exo_cli.engine.rpc.peers import call_peer, peer_address
 from exo_cli.engine.rpc.server import discard_event
 from exo_cli.engine.store.pinned import stored_name
 from exo_cli.engine.store.stamps import stamp_card
+from exo_cli.engine.system.concurrency import run_with_background
+from exo_cli.engine.system.gpu.kernel_compiler import MAX_COMPILE_SECONDS
 from exo_cli.engine.system.node_options import emulates_gpu
 
 _LOG = logging.getLogger(__name__)
 _CLIENT = "exo doctor"
 _STEP_SECONDS, _CLEANUP_SECONDS, _RETRY_SECONDS = 300, 20, 0.2
+_MAX_STEP_SECONDS, _POLL_SECONDS = _STEP_SECONDS + MAX_COMPILE_SECONDS, 1.0
 # Limits on the error. For comparison, three stale positions in a cache cause 0.35 or more.
 _CPU_LIMIT = 0.08
 """About twice the error of the int8 kernels."""
@@ -91,6 +97,7 @@ class TrialRunner:
         self._folder = folder
         self._references = references
         self._emit = emit
+        self._label = ""  # That of the current trial.
         self._instances = InstanceHandlers(node)
         self._generation = GenerationHandlers(node)
         # The report hides host names in error messages. This copy keeps the names of nodes that leave during the test.
@@ -130,7 +137,8 @@ class TrialRunner:
             trial["detail"] = "an earlier trial timed out"
             return trial["status"]
         label = f"{model} {strategy}" if strategy else f"{model} model"
-        await self._emit({"type": "progress", "text": f"{'+'.join(trial['nodes'])}: {label}"})
+        self._label = f"{'+'.join(trial['nodes'])}: {label}"
+        await self._emit({"type": "progress", "text": self._label})
         try:
             command = await self._build_command(node_ids, model, strategy, transport)
             async with self._place(command) as instance:
@@ -207,7 +215,7 @@ class TrialRunner:
         instance_id = result.subject or ""
         try:
             await self._instances.wait_applied(result)
-            await self._wait(instance_id, "ready", _STEP_SECONDS)
+            await self._run_step(instance_id, partial(self._wait, instance_id, "ready", _MAX_STEP_SECONDS))
             if (instance := self._node.state.instances.get(instance_id)) is None:
                 raise FailedError("the instance was deleted")
             yield instance
@@ -215,6 +223,27 @@ class TrialRunner:
             with trio.move_on_after(_CLEANUP_SECONDS, shield=True), suppress(ExoError):
                 await self._instances.submit(DeleteInstance(instance_id=instance_id), {"client": _CLIENT})
                 await self._wait(instance_id, "deleted", _CLEANUP_SECONDS)
+
+    async def _run_step(self, instance_id: str, step: Callable[[], Awaitable[None]]) -> None:
+        """Run a step of a trial, or raise WaitTimeoutError. Time spent compiling kernels is reported, not counted."""
+
+        async def keep_time() -> None:
+            counted_seconds, has_reported = 0.0, False
+            for _ in range(int(_MAX_STEP_SECONDS / _POLL_SECONDS)):
+                await trio.sleep(_POLL_SECONDS)
+                instance = self._node.state.instances.get(instance_id)
+                if instance is None or find_compiling_node(self._node.state, instance) is None:
+                    counted_seconds += _POLL_SECONDS
+                elif not has_reported:
+                    has_reported = True
+                    text = f"{self._label}: compiling GPU kernels for the first time"
+                    await self._emit({"type": "progress", "text": text})
+                if counted_seconds >= _STEP_SECONDS:
+                    break
+            status = "" if instance is None else f": {instance_status(self._node.state, instance)[1]}"
+            raise WaitTimeoutError(f"no response within {_STEP_SECONDS} s{status}")
+
+        await run_with_background(step, keep_time)
 
     async def _wait(self, instance_id: str, condition: str, seconds: float) -> None:
         watches = WatchHandlers(self._node, TaskHandlers(self._node).list_all)
@@ -270,12 +299,15 @@ class TrialRunner:
             except ExoError as error:
                 errors.append(error)
 
-        with trio.move_on_after(_STEP_SECONDS) as timeout:
+        async def run_requests() -> None:
             async with trio.open_nursery() as nursery:
                 for index in range(len(requests)):
                     nursery.start_soon(run_request, index)
+
+        try:
+            await self._run_step(instance.instance_id, run_requests)
+        except WaitTimeoutError as error:
+            errors.append(error)
         if errors:
             raise errors[0]
-        if timeout.cancelled_caught:
-            raise WaitTimeoutError(f"no response within {_STEP_SECONDS} s")
         return [responses[index] for index in range(len(requests))]
