@@ -13,6 +13,7 @@ from exo_cli.engine.inference.text.conversation import PROBE_QUESTION
 from exo_cli.engine.inference.text.infill import detect_infill_format
 from exo_cli.engine.inference.text.output_parser import detect_reasoning_markers
 from exo_cli.engine.inference.text.tokenizer import read_chat_templates, uses_deepseek_template
+from exo_cli.engine.store.files import find_tokenizer_folder
 from exo_cli.engine.store.sampling_defaults import find_sampling_defaults, parse_generation_config
 
 _PLACEHOLDER_TOKENS = {"bos_token": "", "eos_token": ""}
@@ -40,7 +41,7 @@ def inspect_model(path: Path, model_id: str = "") -> rpc.ModelInfo:
         is_deepseek = uses_deepseek_template(path, load_optional_model_json(path, "config.json"), tokenizer_config)
         has_python_template = is_deepseek or "chat_template_type" in tokenizer_config
         can_chat = has_python_template or is_valid_template(tool_template or template)
-        has_token = _create_token_lookup(path)
+        has_token = _create_token_lookup(find_tokenizer_folder(path))
         reasoning_markers = detect_reasoning_markers(has_token, template)
         infill_format = detect_infill_format(has_token)
         license_file = min(filter(Path.is_file, path.glob("LICENSE*")), default=None)

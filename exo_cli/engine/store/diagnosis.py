@@ -23,6 +23,7 @@ from exo_cli.engine.store.files import (
     MANIFEST,
     TOKENIZER,
     VOCAB_FILES,
+    find_tokenizer_folder,
     is_adapter_folder,
     is_diffusion_folder,
     missing_files,
@@ -277,6 +278,8 @@ def _explain_incomplete(folder: Path, missing: Sequence[str]) -> ExoError:
 
 def _diagnose_tokenizer(folder: Path, names: list[str]) -> ExoError | None:
     """Return an error if a directory's vocabulary file is damaged, misnamed or missing, else None."""
+    if (tokenizer_folder := find_tokenizer_folder(folder)) != folder:
+        return diagnose_file(tokenizer_folder / "tokenizer.json")
     for vocab_file in VOCAB_FILES:
         if vocab_file in names:
             return diagnose_file(folder / vocab_file)

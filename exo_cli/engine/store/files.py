@@ -47,11 +47,18 @@ _PARAMETER_COUNT_LIMIT = 1 << 60
 FULL_MODEL = FileSelection()
 # sentence-transformers keeps the config of each module in a directory such as 1_Pooling.
 _MODULE_FOLDER = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,40}")
+COMPAT_FOLDER = "tokenizer-compat"
+"""Where a model with a tokenizer or chat encoder of its own, such as Qwen4, keeps the equivalents for transformers."""
+_TEMPLATES_FOLDER = "additional_chat_templates"
+_TOKENIZER_FOLDERS = (COMPAT_FOLDER, _TEMPLATES_FOLDER)
+TOOL_TEMPLATE = f"{_TEMPLATES_FOLDER}/tool_use.jinja"
+_COMPAT_FILES = ("tokenizer.json", TOKENIZER, "special_tokens_map.json", "chat_template.jinja", "chat_template.json")
+NESTED_TOKENIZER_FILES = (TOOL_TEMPLATE, *(f"{COMPAT_FOLDER}/{name}" for name in _COMPAT_FILES))
 
 
 def is_model_subfolder(name: str) -> bool:
     """Return whether a subdirectory with this name may hold model files."""
-    return name in diffusers_layout.COMPONENTS or _MODULE_FOLDER.fullmatch(name) is not None
+    return name in (*diffusers_layout.COMPONENTS, *_TOKENIZER_FOLDERS) or _MODULE_FOLDER.fullmatch(name) is not None
 
 
 def is_module_file(name: str) -> bool:
@@ -60,9 +67,22 @@ def is_module_file(name: str) -> bool:
     return file in {CONFIG, "model.safetensors"} and _MODULE_FOLDER.fullmatch(subfolder) is not None
 
 
+def is_nested_file(name: str) -> bool:
+    """Return whether a relative path is a file that a language or embedding model needs from a subdirectory."""
+    return name in NESTED_TOKENIZER_FILES or is_module_file(name)
+
+
+def find_tokenizer_folder(folder: Path) -> Path:
+    """Return the directory that has a model's vocabulary: its own, unless only `COMPAT_FOLDER` has one."""
+    has_vocabulary = any((folder / name).is_file() for name in VOCAB_FILES)
+    if not has_vocabulary and (folder / COMPAT_FOLDER / "tokenizer.json").is_file():
+        return folder / COMPAT_FOLDER
+    return folder
+
+
 def is_metadata_file(name: str) -> bool:
     """Return whether a runner reads the file with this relative path, other than as weights or code."""
-    return _METADATA_FILE.fullmatch(name) is not None or is_module_file(name)
+    return _METADATA_FILE.fullmatch(name) is not None or is_nested_file(name)
 
 
 def list_file_names(folder: Path) -> list[str]:
@@ -127,7 +147,8 @@ def missing_files(folder: Path, selection: FileSelection = FULL_MODEL) -> list[s
     if is_adapter_folder(folder):  # It uses the config and vocabulary of its base model.
         return incomplete_weights
     missing_metadata = [] if (folder / CONFIG).is_file() else [CONFIG]
-    if not any((folder / name).is_file() for name in VOCAB_FILES):
+    tokenizer_folder = find_tokenizer_folder(folder)
+    if not any((tokenizer_folder / name).is_file() for name in VOCAB_FILES):
         missing_metadata.append(VOCAB_FILES[0])
     if not weights:
         return [*missing_metadata, "*.safetensors"]
@@ -381,7 +402,10 @@ def _list_folder_imports(source: Path, selection: FileSelection) -> dict[str, Pa
     names = list_file_names(source)
     files = weight_files(source)
     for name in names:
-        is_model_file = is_auxiliary_file(name) or is_code_file(name) or is_module_file(name)
+        if name.partition("/")[0] in _TOKENIZER_FOLDERS:
+            is_model_file = name in NESTED_TOKENIZER_FILES
+        else:
+            is_model_file = is_auxiliary_file(name) or is_code_file(name) or is_module_file(name)
         if is_model_file and selection.includes(name):
             files.append(source / name)
     return {relative_name(source, file): file for file in files}
@@ -420,9 +444,10 @@ def _clone(source: Path, target: Path) -> bool:
 def read_chat_templates(folder: Path) -> str:
     """Return the text of every readable chat template in a model directory."""
     texts = list[str]()
-    with suppress(OSError, ValueError):
-        texts.append((folder / "chat_template.jinja").read_text("utf-8"))
-    for name in (TOKENIZER, "chat_template.json"):
+    for source in (folder, folder / COMPAT_FOLDER):
         with suppress(OSError, ValueError):
-            texts.append(str(read_json(folder / name).get("chat_template", "")))
+            texts.append((source / "chat_template.jinja").read_text("utf-8"))
+        for name in (TOKENIZER, "chat_template.json"):
+            with suppress(OSError, ValueError):
+                texts.append(str(read_json(source / name).get("chat_template", "")))
     return "\n".join(texts)

@@ -33,6 +33,7 @@ from exo_cli.engine.inference.text.structured_output import (
 )
 from exo_cli.engine.inference.text.token_cache import TokenCache
 from exo_cli.engine.inference.text.tool_grammar import validate_strict_tools
+from exo_cli.engine.store.files import COMPAT_FOLDER, TOOL_TEMPLATE, find_tokenizer_folder
 from exo_cli.engine.store.sampling_defaults import SamplingDefaults
 
 _SPECIAL_TOKEN_KEYS = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
@@ -156,7 +157,8 @@ def load_tokenizer(folder: Path, config: dict[str, Any], *, trusts_code: bool = 
     Raises:
         EngineError: The tokenizer is unreadable or needs untrusted remote code.
     """
-    tokenizer_config = load_optional_model_json(folder, "tokenizer_config.json")
+    tokenizer_folder = find_tokenizer_folder(folder)
+    tokenizer_config = load_optional_model_json(tokenizer_folder, "tokenizer_config.json")
     has_remote_code = "auto_map" in tokenizer_config
     if has_remote_code:
         model_files.check_remote_code(
@@ -166,7 +168,8 @@ def load_tokenizer(folder: Path, config: dict[str, Any], *, trusts_code: bool = 
     is_deepseek = uses_deepseek_template(folder, config, tokenizer_config)
     has_python_template = "chat_template_type" in tokenizer_config and not is_deepseek
     needs_mlx_lm = has_remote_code or has_python_template or not is_known_architecture(config)
-    if not needs_mlx_lm and (folder / "tokenizer.json").is_file():
+    is_nested = tokenizer_folder != folder  # mlx-lm would not find it.
+    if is_nested or (not needs_mlx_lm and (folder / "tokenizer.json").is_file()):
         tokenizer = _load_tokenizer_json(folder, tokenizer_config, config)
     else:  # Untrusted remote code has already been refused above.
         tokenizer = _load_with_mlx_lm(
@@ -233,8 +236,9 @@ def _read_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any]) -> Any:
 
 def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], config: dict[str, Any]) -> ModelTokenizer:
     """Build a model's tokenizer without transformers."""
-    tokenizer = _read_tokenizer_json(folder, tokenizer_config)
-    special_tokens = _read_special_tokens(folder, tokenizer_config)
+    tokenizer_folder = find_tokenizer_folder(folder)
+    tokenizer = _read_tokenizer_json(tokenizer_folder, tokenizer_config)
+    special_tokens = _read_special_tokens(tokenizer_folder, tokenizer_config)
     added_tokens = tokenizer.get_added_tokens_decoder()
     eos_token_ids = _collect_eos_ids(folder, config, added_tokens)
     eos_token_id = tokenizer.token_to_id(special_tokens["eos_token"]) if "eos_token" in special_tokens else None
@@ -290,7 +294,11 @@ def _load_with_mlx_lm(
     # Always pass this option, or transformers prompts on the terminal.
     trust = {"trust_remote_code": trust_remote_code}
     tokenizer = import_mlx_lm_full("utils").load_tokenizer(folder, trust)
-    template = _create_mlx_lm_template(tokenizer, has_python_code=trust_remote_code or has_python_template)
+    if tokenizer.has_chat_template:
+        template = _create_mlx_lm_template(tokenizer, has_python_code=trust_remote_code or has_python_template)
+    else:  # transformers does not look in all the places where a template may be.
+        source, tool_source = read_chat_templates(folder, {})
+        template = ChatTemplate(source, variables=tokenizer.special_tokens_map, tool_source=tool_source)
 
     has_token = tokenizer.get_vocab().__contains__
     all_eos_ids = frozenset(tokenizer.eos_token_ids) | _collect_eos_ids(folder, config, tokenizer.added_tokens_decoder)
@@ -329,7 +337,7 @@ def _create_mlx_lm_template(tokenizer: Any, *, has_python_code: bool) -> ChatTem
 
     source, tool_source = _select_templates(tokenizer.chat_template)
     may_need_python = has_python_code or not source  # A template that has no Jinja source is a Python function.
-    if tokenizer.has_chat_template and may_need_python:
+    if may_need_python:
         return ChatTemplate(source, variables={}, tool_source=tool_source, override=render_with_mlx_lm)
     return ChatTemplate(source, variables=tokenizer.special_tokens_map, tool_source=tool_source)
 
@@ -348,10 +356,19 @@ def _prepare_for_remote_code() -> None:
 
 
 def read_chat_templates(folder: Path, tokenizer_config: dict[str, Any]) -> tuple[str, str]:
+    """Read a model's `default` and `tool_use` templates, or else those in its `COMPAT_FOLDER`; "" if missing."""
+    templates = _read_own_templates(folder, tokenizer_config)
+    if any(templates):
+        return templates
+    compat_config = load_optional_model_json(folder / COMPAT_FOLDER, "tokenizer_config.json")
+    return _read_own_templates(folder / COMPAT_FOLDER, compat_config)
+
+
+def _read_own_templates(folder: Path, tokenizer_config: dict[str, Any]) -> tuple[str, str]:
     """Read the `default` and `tool_use` templates from their files or the tokenizer config; "" if missing."""
     default, tool_use = (
         file.read_text("utf-8", "replace") if file.is_file() else ""
-        for file in (folder / "chat_template.jinja", folder / "additional_chat_templates" / "tool_use.jinja")
+        for file in (folder / "chat_template.jinja", folder / TOOL_TEMPLATE)
     )
     if default:
         return default, tool_use

@@ -28,7 +28,15 @@ from exo_cli.engine.core.models.weight_files import (
     requires_remote_code,
 )
 from exo_cli.engine.store import diffusers_layout
-from exo_cli.engine.store.files import CONFIG, INDEX, TOKENIZER, is_auxiliary_file, is_module_file, select_weight_files
+from exo_cli.engine.store.files import (
+    CONFIG,
+    INDEX,
+    TOKENIZER,
+    is_auxiliary_file,
+    is_module_file,
+    is_nested_file,
+    select_weight_files,
+)
 from exo_cli.engine.store.hub.endpoint import HubEndpoint, content_range
 from exo_cli.engine.store.hub.gguf import fetch_gguf_header, select_gguf_paths
 from exo_cli.engine.store.manifest import Manifest, is_safe_filename
@@ -99,7 +107,7 @@ def list_files(hub: HubEndpoint, name: str, *, projector: bool = False) -> Listi
                 paths.append(projector_path)
     else:
         paths, weight_map = _select_safetensors_paths(hub, name, commit, top_level)
-        paths += sorted(filter(is_module_file, entries))  # Modules of sentence-transformers, as in `1_Pooling/`.
+        paths += sorted(filter(is_nested_file, entries))
     manifest, urls = _describe_files(hub, name, commit, entries, paths)
     return Listing(manifest, urls, weight_map)
 

@@ -13,7 +13,14 @@ from exo_cli.engine.core.errors import PERMANENT, BadDataError, ExitCode
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.store.diffusers_layout import TOKENIZER_FOLDER
-from exo_cli.engine.store.files import CONFIG, TOKENIZER, is_adapter_folder, is_diffusion_folder, read_diffusion_config
+from exo_cli.engine.store.files import (
+    CONFIG,
+    TOKENIZER,
+    find_tokenizer_folder,
+    is_adapter_folder,
+    is_diffusion_folder,
+    read_diffusion_config,
+)
 from exo_cli.engine.system.filesystem.files import read_json
 
 _LOG = logging.getLogger(__name__)
@@ -43,13 +50,14 @@ def check_config_and_tokenizer(name: str, folder: Path, *, trusts_code: bool) ->
 
 def _check_tokenizer(folder: Path, *, trusts_code: bool) -> None:
     """Load a plain tokenizer.json in this process. Remote code or any other format needs a runner process."""
-    tokenizer_config = folder / TOKENIZER
+    tokenizer_folder = find_tokenizer_folder(folder)
+    tokenizer_config = tokenizer_folder / TOKENIZER
     has_remote_code = tokenizer_config.is_file() and "auto_map" in read_json(tokenizer_config)
-    if has_remote_code or not (folder / "tokenizer.json").is_file():
+    if has_remote_code or not (tokenizer_folder / "tokenizer.json").is_file():
         flags = [TRUST_REMOTE_CODE_FLAG] if trusts_code else []
         run_check("--check-tokenizer", folder, *flags)
     else:
-        _load_tokenizer_json(folder / "tokenizer.json")
+        _load_tokenizer_json(tokenizer_folder / "tokenizer.json")
 
 
 def _load_tokenizer_json(file: Path) -> None:

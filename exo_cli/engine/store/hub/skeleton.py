@@ -3,11 +3,17 @@
 from pathlib import Path
 
 from exo_cli.engine.core.errors import BadDataError
-from exo_cli.engine.store.files import MAX_HEADER_BYTES, is_auxiliary_file, safetensors_data_bytes
+from exo_cli.engine.store.files import (
+    MAX_HEADER_BYTES,
+    NESTED_TOKENIZER_FILES,
+    is_auxiliary_file,
+    safetensors_data_bytes,
+)
 from exo_cli.engine.store.hub.download import FileDownload, ProgressTracker, download_concurrently
 from exo_cli.engine.store.hub.endpoint import HubEndpoint
 from exo_cli.engine.store.hub.metadata import list_files
 from exo_cli.engine.store.hub.retry import TransientError
+from exo_cli.engine.store.manifest import create_subfolder
 from exo_cli.engine.system.filesystem.files import parse_json_object
 
 _LENGTH_PREFIX_BYTES = 8
@@ -34,7 +40,10 @@ def download_skeleton(hub: HubEndpoint, name: str, folder: Path) -> dict[str, ob
             except ValueError as error:
                 raise BadDataError(f"{file} is damaged on the hub: {error}", code="bad_model") from None
 
-    download_concurrently(download, [file for file in manifest.files if "/" not in file])
+    files = [file for file in manifest.files if "/" not in file or file in NESTED_TOKENIZER_FILES]
+    for file in files:
+        create_subfolder(folder, file)
+    download_concurrently(download, files)
     return {"folder": str(folder)}
 
 

@@ -19,7 +19,7 @@ from exo_cli.engine.inference.mlx.loading.loader import load_with_mlx_lm, open_m
 from exo_cli.engine.inference.mlx.loading.mixed_precision import BASE_FORMAT, choose_formats
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
 from exo_cli.engine.store.checksums import record_file
-from exo_cli.engine.store.files import CONFIG, INDEX, is_auxiliary_file
+from exo_cli.engine.store.files import CONFIG, INDEX, NESTED_TOKENIZER_FILES, is_auxiliary_file, list_file_names
 from exo_cli.engine.system.filesystem.files import create_once
 from exo_cli.engine.system.machine.resources import usable_cpu_count
 
@@ -63,11 +63,13 @@ def _write_quantized(source: Path, temp_dir: Path, bits: int | None, on_progress
     _save_weights(model, quantizers, temp_dir, on_progress)
     mlx_lm.save_config(config, config_path=temp_dir / "config.json")
     # Copy tokenizer files verbatim. Remote code is not copied.
-    for file in folder.path.iterdir():
-        if file.is_file() and is_auxiliary_file(file.name) and file.name not in _NOT_COPIED:
-            shutil.copyfile(file, temp_dir / file.name)
-    for file in list(temp_dir.iterdir()):
-        record_file(file)
+    for name in list_file_names(folder.path):
+        is_top_level_file = "/" not in name and is_auxiliary_file(name) and name not in _NOT_COPIED
+        if (is_top_level_file or name in NESTED_TOKENIZER_FILES) and (folder.path / name).is_file():
+            (temp_dir / name).parent.mkdir(exist_ok=True)
+            shutil.copyfile(folder.path / name, temp_dir / name)
+    for name in list_file_names(temp_dir):
+        record_file(temp_dir / name)
 
 
 def _prepare_mixed_precision(model: Any, config: dict[str, Any]) -> tuple[dict[str, Any], _Quantizers]:
