@@ -32,8 +32,8 @@ _SSM_BLOCK_TOKENS = 256
 _DEFAULT_CONV_KERNEL = 4
 _ASSUMED_TOP_K = 8  # The number of experts per token, if the config does not say.
 _SHARED_EXPERT_WIDTH_KEYS = "shared_expert_intermediate_size", "moe_shared_expert_intermediate_size", "share_expert_dim"
-_SCALAR_GATE_COPIES, _CHANNEL_GATE_COPIES = 14, 28
-"""The peak memory of the chunked gated delta rule, in multiples of its values."""
+_SCALAR_GATE_COPIES, _CHANNEL_GATE_COPIES = 18, 36
+"""The peak memory of the chunked gated delta rule, in multiples of its values. CUDA needs a quarter more than a CPU."""
 
 
 class CardDimensions(NamedTuple):

@@ -28,7 +28,7 @@ from exo_cli.engine.core.topology import NodeFacts
 # Each pool keeps headroom because free memory is an estimate and changes below 1/16 are not reported.
 HEADROOM_DIVISOR, MAX_HEADROOM_BYTES = 32, 1 << 30
 DEVICE_HEADROOM_BYTES = 640 << 20
-"""On a card, it also absorbs the needs of a desktop, and MLX's CUDA context."""
+"""On a card, it also absorbs the needs of a desktop."""
 RAM, NODE_LIMIT = "", "--max-memory"
 """The names of the pools that are not devices."""
 

@@ -33,6 +33,8 @@ from exo_cli.engine.core.topology import NodeFacts
 
 RUNNER_MARGIN_BYTES = 64 << 20
 """Added to an MLX runner's expected peak. Its process overhead varies by 40 MiB between models and placements."""
+MLX_CUDA_LIBRARY_BYTES = 192 << 20
+"""An allowance for what MLX takes of a card outside its allocator: cuBLAS, cuDNN, kernels and CUDA graphs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,6 +212,14 @@ def estimate_draft_bytes(
         fused_prefill=fused_prefill,
     )
     return cost.total_bytes(card.n_layers, is_first=True) - _process_bytes(profile, on_cpu=on_cpu)
+
+
+def count_cuda_bytes(profile: EngineProfile, facts: NodeFacts) -> int:
+    """Return what an MLX runner takes of a node's NVIDIA card before it has any array, or 0 for any other runner."""
+    gpu = next((device for device in facts.devices if device.runs_mlx), None)
+    if gpu is None or "mlx_cuda" not in profile.backends or "mlx_cuda" not in facts.backends:
+        return 0
+    return gpu.driver_bytes + MLX_CUDA_LIBRARY_BYTES
 
 
 def _process_bytes(profile: EngineProfile, *, on_cpu: bool) -> int:

@@ -90,6 +90,11 @@ _UPLOAD_BYTES_PER_SECOND = 36e9
 _CACHE_MISS_BYTES_PER_SECOND = 25e9
 """What PCIe 4.0 x16 carries. The expert cache's misses are copied at this rate, unless the CPU computes them."""
 
+# MLX on CUDA. The first is from MLX's own results on an H100 (its PR 3077), and the second from `bench.gpu` on an H200.
+_MLX_CUDA_LAYER_SECONDS = 6e-5
+_MLX_CUDA_CACHE_COST = 5.8
+"""The time that a decode step takes for a byte of the KV cache, relative to a byte of weights."""
+
 # Assumptions about speculation. A coding agent copies about a third of its output, in runs of a few full windows.
 COPIED_FRACTION, _WINDOW_POSITIONS, _WINDOWS_PER_PASSAGE = 1 / 3, 8, 4
 _MAX_WINDOWS_IN_FLIGHT = 4
@@ -682,7 +687,13 @@ class SpeedModel:
     def _gpu_layer_seconds(self, node_id: str) -> float:
         is_mac = self._state.nodes[node_id].facts.platform.startswith("darwin")
         seconds = _METAL_LAYER_SECONDS if is_mac else _GPU_LAYER_SECONDS
+        if self._runs_mlx_on_cuda(node_id):
+            seconds = _MLX_CUDA_LAYER_SECONDS
         return seconds * _MOE_LAYER_COST if self._has_experts else seconds
+
+    def _runs_mlx_on_cuda(self, node_id: str) -> bool:
+        is_mlx_engine = "mlx_cuda" in engine_profile(self._command.engine).backends
+        return is_mlx_engine and "mlx_cuda" in self._state.nodes[node_id].facts.backends
 
     def _multi_token_factor(self, n_positions: float) -> float:
         return 1 + (n_positions - 1) * (_MOE_POSITION_COST if self._has_experts else DENSE_POSITION_COST)
@@ -918,10 +929,11 @@ class SpeedModel:
 
     def _attention_seconds(self, ranks: Sequence[Rank], context_tokens: int) -> float:
         """Return what reading the cache adds to a step."""
-        seconds = [
-            self._count_cache_bytes(rank, context_tokens) / self._find_main_rate(rank).bytes_per_second
-            for rank in ranks
-        ]
+        seconds = list[float]()
+        for rank in ranks:
+            cost = _MLX_CUDA_CACHE_COST if self._runs_mlx_on_cuda(rank.node_id) else 1
+            cache_bytes = self._count_cache_bytes(rank, context_tokens)
+            seconds.append(cost * cache_bytes / self._find_main_rate(rank).bytes_per_second)
         return self._find_slowest_share(ranks, seconds) if self._is_tensor_parallel(ranks) else sum(seconds)
 
     def _step_seconds(self, ranks: Sequence[Rank], n_positions: float = 1) -> float:

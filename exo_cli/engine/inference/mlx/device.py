@@ -28,15 +28,22 @@ _WIRED_MARGIN_BYTES = 16 << 20
 """MLX charges the limit for its heap and for Metal's padding of small buffers, which its active memory omits."""
 _MIN_WIRED_BUFFER_BYTES = 256
 """Smaller buffers come from MLX's heap."""
+_CUDA_GRAPH_LIMITS = {"MLX_MAX_OPS_PER_BUFFER": "50", "MLX_MAX_MB_PER_BUFFER": "256"}
+"""The kernels, and the millions of input values, in one CUDA graph: at most the two layers that a workspace holds.
+
+The memory limit in `allocator.py` acts only between graphs, and on some cards MLX would put four layers in one.
+"""
 _wired_padding: list[object] = []
 
 
 def configure_backend() -> None:
-    """Set up CUDA's kernel cache, and make the CPU the default device if the node's `--device` excludes the GPU."""
+    """Set up CUDA's kernel cache and graphs. Make the CPU the default device if the node's `--device` says so."""
     cuda_build = find_mlx_cuda_build()
     card = os.environ.get(MLX_CARD_ENV)
     if cuda_build:
         configure_kernel_cache(cuda_build, card or "default")
+        for name, value in _CUDA_GRAPH_LIMITS.items():
+            os.environ.setdefault(name, value)
     if not os.environ.get(CPU_ONLY_ENV):
         return
     with suppress(ImportError, RuntimeError, OSError):  # `detect_backends` explains a broken installation.

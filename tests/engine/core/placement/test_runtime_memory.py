@@ -13,6 +13,7 @@ from exo_cli.engine.core.placement.memory import estimate_memory
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS, CacheBudget, FusedPrefill, RuntimeMemory
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from tests.support.builders import MIB, make_card, make_node_facts, make_place_command, make_state
+from tests.support.households import make_gpu, make_household, make_mac, make_pc
 from tests.support.machines import make_card_device, make_machine
 from tests.support.published_configs import PUBLISHED_CONFIGS
 from tests.support.tiers import sample_first
@@ -112,6 +113,16 @@ def test_one_card_without_fused_prefill_raises_the_reservation_of_every_rank():
         return sum(shard.memory_bytes for shard in plan_placement(make_state(nodes=nodes), command).shards)
 
     assert reserve((8, 6), (8, 6)) + GIB < reserve((8, 6), (7, 5)) == reserve((7, 5), (7, 5))
+
+
+def test_mlx_reserves_the_context_and_libraries_of_an_nvidia_card():
+    def reserve(facts):
+        command = make_place_command(make_4bit_card("Qwen/Qwen3-32B", 18 * GIB), context_tokens=4096)
+        [shard] = plan_placement(make_household(facts), command).shards
+        return shard.devices[0].memory_bytes
+
+    gpu = make_gpu(32, runs_mlx=True).model_copy(update={"cuda_context_bytes": 544 * MIB})
+    assert reserve(make_pc("pc", 64, gpu)) - reserve(make_mac("mac", 64)) == (544 + 192) * MIB
 
 
 def test_budget_is_limited_by_the_fullest_rank():

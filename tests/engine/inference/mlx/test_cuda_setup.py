@@ -55,6 +55,11 @@ def start_runner(**environment):
     return os.environ["MLX_PTX_CACHE_DIR"]
 
 
+def test_graphs_are_limited_unless_the_user_has_chosen_a_size(mx):
+    start_runner(MLX_MAX_OPS_PER_BUFFER="7")
+    assert (os.environ["MLX_MAX_OPS_PER_BUFFER"], os.environ["MLX_MAX_MB_PER_BUFFER"]) == ("7", "256")
+
+
 def test_cpu_gets_a_card_to_allocate_through_which_subprocesses_do_not_see(mx):
     start_runner(**{CPU_ONLY_ENV: "1", "CUDA_VISIBLE_DEVICES": ""})
     assert (mx.default_device, mx.visible_cards) == ("cpu", "GPU-a")

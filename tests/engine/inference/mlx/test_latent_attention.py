@@ -34,7 +34,8 @@ def test_a_draft_is_verified_without_expanding_the_cache(name, monkeypatch):
 def test_each_head_keeps_its_quantized_weights_in_a_batch_on_cuda(n_input_heads, transpose):
     heads = import_model_module("mla").MultiLinear(64, 64, 4).to_quantized(32, 8)
     x = mx.random.normal((3, n_input_heads, 2, 64))
-    expected = heads(x, transpose=transpose)
+    with mx.stream(mx.cpu):  # On CUDA, mlx-lm's own operation has the fault that is tested here.
+        expected = heads(x, transpose=transpose)
     absorb_latent_attention(heads, has_kernels=False)
     with enforcing_cuda_rules():
         actual = heads(x, transpose=transpose)

@@ -31,7 +31,7 @@ from exo_cli.engine.core.placement.cpu_kernels import have_fast_kernels
 from exo_cli.engine.core.placement.disk import storable_layers
 from exo_cli.engine.core.placement.draft import estimate_mtp_bytes
 from exo_cli.engine.core.placement.engines import default_device, runs_on_cpu
-from exo_cli.engine.core.placement.memory import MemoryCost, estimate_draft_bytes, estimate_memory
+from exo_cli.engine.core.placement.memory import MemoryCost, count_cuda_bytes, estimate_draft_bytes, estimate_memory
 from exo_cli.engine.core.placement.node_filter import reject_infeasible
 from exo_cli.engine.core.placement.plan import PlacementProblem, Plan, PlannedShard
 from exo_cli.engine.core.placement.proposers.capacity import RankCapacity, can_hold_model, split_layers
@@ -99,6 +99,7 @@ class _Runner(NamedTuple):
     gguf_kernels: bool
     has_vision: bool
     fused_prefill: FusedPrefill
+    cuda_bytes: int
     tensor_slice: TensorSlice = WHOLE
     precision: Precision | None = None
 
@@ -361,6 +362,7 @@ class SinglePoolProposer:
                 gguf_kernels=has_no_slow_cpu and self._facts[node_id].gguf_kernels,
                 has_vision=node_id in self._vision_ids,
                 fused_prefill=fused_prefill,
+                cuda_bytes=count_cuda_bytes(self._profile, self._facts[node_id]),
             )
             usable_bytes = min(budgets[node_id][pool] for pool in self._problem.pools[node_id])
             members.append(_Member(node_id, runner, usable_bytes, max_layers=self._card.n_layers))
@@ -444,7 +446,7 @@ class SinglePoolProposer:
         adapter_bytes = estimate_adapter_bytes(card, command.adapter, on_cpu=runner.on_cpu) if command.adapter else 0
         return replace(
             cost,
-            runner_bytes=cost.runner_bytes + adapter_bytes,
+            runner_bytes=cost.runner_bytes + runner.cuda_bytes + adapter_bytes,
             # Only rank 0 is charged `embedding_bytes`, and only it loads the draft.
             embedding_bytes=cost.embedding_bytes + self._estimate_draft_bytes(card, runner),
         )
