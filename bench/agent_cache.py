@@ -35,7 +35,7 @@ from exo_cli.engine.runner.protocol import Done, Generate, LimitCache, Memory, S
 from exo_cli.engine.store.inventory import read_gguf
 from tests.e2e.cluster import Home, filter_alive, wait_until
 from tests.engine.inference.llamacpp.random_gguf import write_cache_model
-from tests.engine.inference.llamacpp_env import BACKEND_ENVS, require_llama_server_env, require_llama_source
+from tests.engine.inference.llamacpp_env import BACKEND_ENVS, require_llama_source, require_llamacpp_env
 from tests.engine.inference.smollm import gguf_file
 from tests.engine.runner.child_harness import RunnerProcess
 from tests.models.model_cache import read_llama_cpp_version, run_reference
@@ -285,7 +285,7 @@ def measure_prefill(label: str, folder: Path, template: str, agent: str, engine:
     for rewrite, n_tokens in counts.rewritten.items():
         yield Measurement(f"  left out: {rewrite}", n_tokens, unit="tokens")
     yield Measurement("  prefilled while idle", counts.n_idle_tokens, unit="tokens")
-    program = Path(require_llama_server_env()["EXO_LLAMA_SERVER"])
+    program = Path(require_llamacpp_env()["EXO_LLAMA_SERVER"])
     versions = read_llama_cpp_version(program)
     plain = run_reference(count_plain_prefilled, program, model, counts.plain_traffic, versions=versions)
     yield Measurement("  plain llama-server", (plain - counts.rewritten.total()) / n_new)

@@ -15,7 +15,7 @@ from tests.e2e.rpc_splits import (
     run_chat,
     share_secret,
 )
-from tests.engine.inference.llamacpp_env import require_llama_server_env
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.support.fake_llama_rpc import write_build
 
 pytestmark = pytest.mark.long
@@ -24,7 +24,7 @@ TRUST = () if sys.platform == "linux" else ("--trust-local-users",)
 
 
 def test_lifecycle(new_home, tmp_path):
-    environment, homes = require_llama_server_env(), [new_home(cache=None) for _ in range(2)]
+    environment, homes = require_llamacpp_env(), [new_home(cache=None) for _ in range(2)]
     desk, lap = homes
     share_secret(homes)
     for home, name in zip(homes, ("desk", "lap"), strict=True):

@@ -5,7 +5,7 @@ import pytest
 from tests.e2e.cluster import wait_until
 from tests.e2e.host_faults import memory_limit
 from tests.e2e.llama_nodes import LOAD_SECONDS, install_small_gpu
-from tests.engine.inference.llamacpp_env import require_llama_server_env
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.inference.smollm import QUESTION
 from tests.models.model_cache import ModelCache
 from tests.support.tiers import sample
@@ -89,7 +89,7 @@ def test_mlx_shortens_its_context_under_a_new_cgroup_limit(new_home):
 def test_model_leaves_a_node_whose_cgroup_is_too_small(new_home, engine):
     homes, model = [new_home(), new_home()], MODELS.gguf("135m", "F16")
     for home in homes:
-        home.environment |= require_llama_server_env()
+        home.environment |= require_llamacpp_env()
         home.start(peer=None if home is homes[0] else homes[0])
     homes[0].exo("place", model, "--engine", engine, seconds=LOAD_SECONDS).ok()
     victim, survivor = homes if homes[0].runner_processes() else homes[::-1]

@@ -9,7 +9,7 @@ from exo_cli.engine.core.topology import RING_PORTS
 from tests.e2e import host_faults, link_faults
 from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
 from tests.e2e.namespaces import Machine, create_lan, run_ip
-from tests.engine.inference.llamacpp_env import require_llama_server_env
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.faults import lan
 from tests.faults.diagnosis import DIAGNOSIS_SECONDS, RECOVERY_SECONDS
 
@@ -23,7 +23,7 @@ SILENCE_SECONDS = 30
 def pair(tmp_path, cache):
     with create_lan(tmp_path, "desk", "lap", cache=cache) as machines:
         for machine in machines:
-            machine.environment |= require_llama_server_env()
+            machine.environment |= require_llamacpp_env()
             machine.sees_cgroups = True
         lan.form_cluster(*machines)
         yield machines

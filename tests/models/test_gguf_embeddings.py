@@ -9,7 +9,7 @@ import pytest
 from huggingface_hub import snapshot_download
 
 from tests.e2e.cluster import PROGRAM
-from tests.engine.inference.llamacpp_env import require_llama_server_env
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.models.embedding_reference import EMBEDDER, QUERY, RERANKER, TEXTS, load_reference
 from tests.models.gguf_writer import write_bert_gguf
 from tests.models.nodes import Node, track_peak_memory
@@ -32,7 +32,7 @@ def files(model_cache, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with Node(PROGRAM, tmp_path_factory.mktemp("node"), require_llama_server_env()) as node:
+    with Node(PROGRAM, tmp_path_factory.mktemp("node"), require_llamacpp_env()) as node:
         yield node
 
 

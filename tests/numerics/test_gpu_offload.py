@@ -1,7 +1,6 @@
 """A real node with two capped lavapipe devices matches llama.cpp on the CPU. tests/e2e has a smaller case."""
 
 import json
-import subprocess
 
 import openai
 import pytest
@@ -69,9 +68,6 @@ def test_experts_in_ram_give_the_same_logprobs(new_home, moe):
 
 
 def test_expert_cache_gives_the_same_logprobs(new_home, moe):
-    """LLAMACPP_PREFIX must name a recent build with Vulkan, such as that of `llamacpp-native.sh --vulkan`."""
-    if b"--moe-cache-mib" not in subprocess.run([find_program("llama-server"), "--help"], capture_output=True).stdout:
-        pytest.skip("not run: needs a llama-server with an expert cache")
     home = start_gpu_node(new_home(), (30_000_000, 2_000_000))
     item = home.exo("place", moe, "--context", 256, "--expert-cache", "-o", "json", seconds=LOAD_SECONDS).ok().item
     assert "gpu_warnings" not in item

@@ -77,7 +77,7 @@ def test_node_that_restarts_with_another_build_gets_a_new_plan(is_mutated, monke
 def test_llamacpp_split_outlives_a_rank_and_only_rank0_downloads(fault, rank):
     cluster = Cluster(4)
     for node in cluster.nodes:
-        equip(node, ram_gib=18, llama_rpc=LlamaRpcFacts(build="b9222"))
+        equip(node, ram_gib=18, llama_rpc=LlamaRpcFacts(build="b13520"))
         node.deliver(FactsChanged(node.facts))
     cluster.run(5)
     card = with_gguf_layout(*read_real_width_model("qwen3-32b")).model_copy(update={"model_id": "good"})

@@ -12,7 +12,7 @@ import pytest
 
 from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import enter_namespace
-from tests.engine.inference.llamacpp_env import require_llama_server_env
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
 
 CONTEXT_TOKENS, LLAMA_SLOTS, KEY = 1024, 4, "the-key-of-the-pc"
 _TOOL_PROMPT = 'Call a tool as <tool_call>\n{"name": NAME, "arguments": ARGUMENTS}\n</tool_call>. The tools: '
@@ -40,7 +40,7 @@ class ForeignServer:
     def __init__(self, kind, machine, gguf, context=CONTEXT_TOKENS, n_slots=LLAMA_SLOTS):
         self.kind, self.machine, self.url = kind, machine, f"http://{machine.ip}:{self.port}"
         if kind == "llama-server":
-            machine.environment |= require_llama_server_env() | {"OMP_NUM_THREADS": "1"}
+            machine.environment |= require_llamacpp_env() | {"OMP_NUM_THREADS": "1"}
             self._command = [machine.environment["EXO_LLAMA_SERVER"], "-m", gguf, "--alias", "small", "-t", 1]
             self._command += ["-c", context * n_slots, "-np", n_slots, "--api-key", KEY]
             self._command += [

@@ -28,7 +28,7 @@ def require_program(name):
     return find_program(name) or skip_for_lack_of("make llama-server")
 
 
-def require_llama_server_env():
+def require_llamacpp_env():
     """Return environment variables that select `llama-server` and hide its GPUs, or skip the test if it is missing."""
     program = require_program("llama-server")
     return {"EXO_LLAMA_SERVER": str(program), "GGML_VK_VISIBLE_DEVICES": "", "CUDA_VISIBLE_DEVICES": ""}
@@ -48,14 +48,14 @@ def require_llama_source():
 
 
 def require_rpc_env():
-    """Like `require_llama_server_env`, but skip the test even in CI unless the build has an RPC server."""
+    """Like `require_llamacpp_env`, but skip the test even in CI unless the build has an RPC server."""
     if not (program := find_program("llama-server")) or not find_rpc_server(program):
         pytest.skip("not run: needs llama.cpp built with -DGGML_RPC=ON, in LLAMACPP_PREFIX")
-    return require_llama_server_env()
+    return require_llamacpp_env()
 
 
 def require_lavapipe_env():
-    """Like `require_llama_server_env`, with two software Vulkan devices."""
+    """Like `require_llamacpp_env`, with two software Vulkan devices."""
     if sys.platform != "linux":
         pytest.skip("not run: lavapipe needs Linux")
     folders = (prefix / "share/vulkan/icd.d" for prefix in (BUILT_PREFIX / "vulkan", Path("/usr")))
@@ -69,7 +69,7 @@ def require_lavapipe_env():
     # Compiling the default shaders takes minutes.
     simple_shaders = {f"GGML_VK_DISABLE_{feature}": "1" for feature in ("COOPMAT", "FUSION", "F16")}
     cache = {"MESA_SHADER_CACHE_DIR": str(Path(__file__).parents[3] / "build" / "test-shaders")}
-    return require_llama_server_env() | devices | simple_shaders | cache | {"LP_NATIVE_VECTOR_WIDTH": "128"}
+    return require_llamacpp_env() | devices | simple_shaders | cache | {"LP_NATIVE_VECTOR_WIDTH": "128"}
 
 
 @functools.cache
@@ -86,6 +86,5 @@ def wrap_program(folder, env, script):
     return env | {"EXO_LLAMA_SERVER": str(wrapper)}
 
 
-require_llamacpp_env = require_llama_server_env
-BACKEND_ENVS = {"llamacpp": require_llama_server_env}
+BACKEND_ENVS = {"llamacpp": require_llamacpp_env}
 """The environment of each engine that needs one."""

@@ -24,7 +24,7 @@ from tests.e2e.cluster import filter_alive, filter_by_argument, wait_until
 from tests.engine.inference.llamacpp.random_gguf import IMAGE_TOKENS, write_model, write_projector
 from tests.engine.inference.llamacpp_env import (
     require_lavapipe_env,
-    require_llama_server_env,
+    require_llamacpp_env,
     wrap_program,
 )
 from tests.engine.runner.child_harness import RunnerProcess, make_instance
@@ -132,7 +132,7 @@ def test_prefill_pauses_for_another_clients_stream_and_keeps_its_result(batch_to
     text = "".join(random.Random(0).choices("cdefgh", k=64 * n_batches))
     stream = ChatParams(messages=(ChatMessage(role="user", content="x"),), logit_bias=((ord("x"), 100),))
     for is_shared in (False, True):
-        with RunnerProcess(env=require_llama_server_env()) as runner:
+        with RunnerProcess(env=require_llamacpp_env()) as runner:
             start(runner, model, layers=4, plan=plan, context=context, draft="none")
             if is_shared:
                 runner.send(Generate(task_id="stream", params=stream))
@@ -149,7 +149,7 @@ def test_prefill_pauses_for_another_clients_stream_and_keeps_its_result(batch_to
 def test_quantized_cache_is_smaller_and_nearly_exact(model):
     results = {}
     for kv_bits in (None, 8, 4):
-        with RunnerProcess(env=require_llama_server_env()) as runner:
+        with RunnerProcess(env=require_llamacpp_env()) as runner:
             memory = start(runner, model, kv_bits=kv_bits)
             [entry] = generate(runner, top_logprobs=0, sampling={"max_tokens": 1}, logit_bias=((ord("a"), 100),))[2]
             results[kv_bits] = memory.cache_bytes, entry.logprob
@@ -170,7 +170,7 @@ def test_quantized_cache_is_smaller_and_nearly_exact(model):
 )
 def test_failed_load_reports_its_cause(model, tmp_path, old, new, defect, cause):
     (broken := tmp_path / "m.gguf").write_bytes(model.read_bytes().replace(old, new))
-    with RunnerProcess(env=require_llama_server_env()) as runner:
+    with RunnerProcess(env=require_llamacpp_env()) as runner:
         send_load(runner, broken)
         failed = runner.wait_for_status("RunnerFailed")
     assert failed.defect == defect
@@ -188,7 +188,7 @@ def test_failed_load_reports_its_cause(model, tmp_path, old, new, defect, cause)
     ],
 )
 def test_unusable_program_fails_the_load(model, tmp_path, script, defect, message):
-    with RunnerProcess(env=wrap_program(tmp_path, require_llama_server_env(), script)) as runner:
+    with RunnerProcess(env=wrap_program(tmp_path, require_llamacpp_env(), script)) as runner:
         send_load(runner, model)
         failed = runner.wait_for_status("RunnerFailed")
     assert message in failed.error_message
@@ -198,14 +198,14 @@ def test_unusable_program_fails_the_load(model, tmp_path, script, defect, messag
 def test_cause_is_found_although_the_first_start_loses_its_log(model, tmp_path):
     (broken := tmp_path / "m.gguf").write_bytes(model.read_bytes().replace(b"gpt-2", b"gpt-x"))
     script = '[ "$1" = --host ] && mkdir "$0.ran" 2>/dev/null && exec >/dev/null 2>&1; real "$@"'
-    with RunnerProcess(env=wrap_program(tmp_path, require_llama_server_env(), script)) as runner:
+    with RunnerProcess(env=wrap_program(tmp_path, require_llamacpp_env(), script)) as runner:
         send_load(runner, broken)
         assert "unknown pre-tokenizer type" in runner.wait_for_status("RunnerFailed").error_message
 
 
 def test_stop_cancels_a_load_that_hangs(model, tmp_path):
     script = '[ "$1" != --host ] || sleep 600; real "$@"'
-    with RunnerProcess(env=wrap_program(tmp_path, require_llama_server_env(), script)) as runner:
+    with RunnerProcess(env=wrap_program(tmp_path, require_llamacpp_env(), script)) as runner:
         send_load(runner, model)
         wait_until(lambda: filter_by_argument(psutil.Process(runner.pid).children(recursive=True), "600"), "the server")
         descendants = find_descendants(runner)
@@ -215,7 +215,7 @@ def test_stop_cancels_a_load_that_hangs(model, tmp_path):
 
 
 def test_killed_runner_leaves_no_process_or_socket(model):
-    with RunnerProcess(env=require_llama_server_env()) as runner:
+    with RunnerProcess(env=require_llamacpp_env()) as runner:
         memory = start(runner, model)
         processes, folder = find_descendants(runner)
         assert memory.resident_bytes > 0.9 * sum(
@@ -228,7 +228,7 @@ def test_killed_runner_leaves_no_process_or_socket(model):
 
 @pytest.mark.parametrize("is_busy", [False, True])
 def test_runner_fails_with_its_server(model, is_busy):
-    with RunnerProcess(env=require_llama_server_env()) as runner:
+    with RunnerProcess(env=require_llamacpp_env()) as runner:
         start(runner, model)
         processes, folder = find_descendants(runner)
         [server] = filter_by_argument(processes, "--host")
@@ -245,7 +245,7 @@ def test_runner_fails_with_its_server(model, is_busy):
 
 
 def test_server_that_is_signaled_twice_counts_as_killed(model):
-    with RunnerProcess(env=require_llama_server_env()) as runner:
+    with RunnerProcess(env=require_llamacpp_env()) as runner:
         start(runner, model)
         [server] = filter_by_argument(find_descendants(runner)[0], "--host")
         server.suspend()  # So that it cannot exit between the signals.
@@ -262,7 +262,7 @@ def test_server_that_is_signaled_twice_counts_as_killed(model):
 @pytest.fixture(scope="module")
 def runner(model):
     """A runner with a projector."""
-    with RunnerProcess(env=require_llama_server_env()) as runner:
+    with RunnerProcess(env=require_llamacpp_env()) as runner:
         start(runner, model, paths={"projector_path": write_projector(model.with_name("mmproj.gguf"))})
         yield runner
 
@@ -354,7 +354,7 @@ def test_penalties_apply_beside_a_schema(runner):
 def test_responses_that_outgrow_the_cache_take_turns(tmp_path):
     """All four start at once, although the cache holds only two of them to their end."""
     plan = OffloadPlan(cache_tokens=2 * CONTEXT, n_slots=4, batch_tokens=64, prompt_cache_bytes=1 << 20)
-    with RunnerProcess(env=require_llama_server_env()) as runner:
+    with RunnerProcess(env=require_llamacpp_env()) as runner:
         start(runner, write_model(tmp_path / "m.gguf"), plan=plan)
         for name in "wxyz":
             messages, bias = (ChatMessage(role="user", content=name),), ((ord(name), 100),)

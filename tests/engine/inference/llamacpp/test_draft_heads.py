@@ -18,7 +18,7 @@ from tests.engine.inference.llamacpp.test_backends import generate, log_verbosel
 from tests.engine.inference.llamacpp_env import (
     BACKEND_ENVS,
     require_lavapipe_env,
-    require_llama_server_env,
+    require_llamacpp_env,
     wrap_program,
 )
 from tests.engine.runner.child_harness import RunnerProcess
@@ -122,7 +122,7 @@ def test_default_head_keeps_the_text_after_an_image_and_in_streams_that_overfill
 
 @pytest.mark.long
 def test_program_without_the_kind_of_head_is_refused(files, tmp_path):
-    env = wrap_program(tmp_path, require_llama_server_env(), 'real "$@" | sed "s/draft-dflash//g; s/--moe-cache-mib//"')
+    env = wrap_program(tmp_path, require_llamacpp_env(), 'real "$@" | sed "s/draft-dflash//g; s/--moe-cache-mib//"')
     with RunnerProcess(env=env) as runner:
         load(runner, files, "dflash")
         assert "too old for --draft (it has no draft-dflash)" in runner.wait_for_status("RunnerFailed").error_message

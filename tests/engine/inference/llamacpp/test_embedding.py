@@ -15,7 +15,7 @@ from exo_cli.engine.core.tasks import EmbeddingParams, TokenInput
 from exo_cli.engine.runner.protocol import Assign, Generate, Load, Warmup
 from exo_cli.engine.store.inventory import read_capabilities, read_gguf
 from tests.engine.inference.llamacpp.random_gguf import write_pooled_model
-from tests.engine.inference.llamacpp_env import require_llama_server_env
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.runner.child_harness import RunnerProcess
 from tests.models.nodes import peak_rss_bytes
 from tests.support.builders import make_state
@@ -34,7 +34,7 @@ def make_request(file, engine="auto"):
 @contextmanager
 def start(file, *, forks=True):
     instance = plan_request(STATE, make_request(file)).to_instance("i")
-    with RunnerProcess(env=require_llama_server_env(), forks=forks) as runner:
+    with RunnerProcess(env=require_llamacpp_env(), forks=forks) as runner:
         runner.send(Assign(instance=instance, runner_id=instance.shards[0].runner_id, threads=1))
         runner.send(Load(model_path=str(file)), Warmup())
         runner.wait_for_status("RunnerReady")

@@ -10,7 +10,7 @@ from exo_cli.engine.runner.protocol import Assign, Generate, Load, Warmup
 from tests.engine.inference.llamacpp.random_gguf import write_hybrid_model, write_projector
 from tests.engine.inference.llamacpp.test_backends import PLAN, generate, make_image, start
 from tests.engine.inference.llamacpp.test_draft_heads import place
-from tests.engine.inference.llamacpp_env import require_llama_server_env
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.inference.smollm import LAYERS, gguf_file
 from tests.engine.runner.child_harness import RunnerProcess
 
@@ -24,7 +24,7 @@ PROMPT = f"{SENTENCE} {SENTENCE} {SENTENCE} The quick"
 def test_every_token_has_logprobs_although_it_could_be_drafted():
     sampling = {"max_tokens": 30}
     schema = json.dumps({"const": SENTENCE})
-    with RunnerProcess(env=require_llama_server_env()) as runner:
+    with RunnerProcess(env=require_llamacpp_env()) as runner:
         start(runner, gguf_file(), layers=LAYERS, **DEFAULTS)
         drafted, drafted_text, _ = generate(runner, PROMPT, raw=True, sampling=sampling)
         done, text, logprobs = generate(runner, PROMPT, raw=True, sampling=sampling, top_logprobs=2)
@@ -41,7 +41,7 @@ def test_every_token_has_logprobs_although_it_could_be_drafted():
 @pytest.mark.numerics
 def test_a_repeated_phrase_starts_no_draft():
     prompt = "Repeat this sentence exactly: The quick brown fox jumps over the lazy dog."
-    with RunnerProcess(env=require_llama_server_env()) as runner:
+    with RunnerProcess(env=require_llamacpp_env()) as runner:
         start(runner, gguf_file(), layers=LAYERS, **DEFAULTS)
         done, text, _ = generate(runner, prompt, sampling={"max_tokens": 12})
     assert "quick brown fox jumps over" in text
@@ -54,7 +54,7 @@ def test_lookup_keeps_the_text_of_a_recurrent_model_after_an_image_and_in_concur
     texts, usages = {}, []
     for draft in ("none", None):
         instance = place(files, draft, context_tokens=1024)
-        with RunnerProcess(env=require_llama_server_env()) as runner:
+        with RunnerProcess(env=require_llamacpp_env()) as runner:
             runner.send(Assign(instance=instance, runner_id=instance.shards[0].runner_id, threads=1))
             runner.send(Load(model_path=str(files["model"]), projector_path=str(projector)))
             runner.send(Warmup())

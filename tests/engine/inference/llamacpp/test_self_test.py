@@ -3,7 +3,7 @@
 import pytest
 
 from exo_cli.engine.inference.llamacpp import self_test
-from tests.engine.inference.llamacpp_env import require_llama_server_env
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.support.fake_gpus import write_program
 
 pytestmark = [pytest.mark.long, pytest.mark.system]
@@ -22,7 +22,7 @@ exec {program} "$@"
 
 
 def test_wrong_and_missing_devices_fail_their_own_trials(tmp_path, monkeypatch):
-    environment = require_llama_server_env()
+    environment = require_llamacpp_env()
     wrapper = write_program(tmp_path / "llama-server", WRAPPER.format(program=environment["EXO_LLAMA_SERVER"]))
     for name, value in (environment | {"EXO_LLAMA_SERVER": str(wrapper)}).items():
         monkeypatch.setenv(name, value)
