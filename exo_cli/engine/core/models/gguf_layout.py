@@ -15,7 +15,7 @@ from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.models.families import FAMILIES, find_family
 from exo_cli.engine.core.models.gguf_header import Header, Tensor, is_causal, read_pooling
 from exo_cli.engine.core.models.gguf_metadata import flag_all_but_every
-from exo_cli.engine.core.models.layout import DraftHead, GgufLayer, GgufLayout
+from exo_cli.engine.core.models.layout import BlockSelection, DraftHead, GgufLayer, GgufLayout
 
 _LAYER_TENSOR = re.compile(r"blk\.(?P<layer>\d{1,5})\.(?P<name>.+)")
 _EXPERT_TENSOR = re.compile(r"ffn_\w+_(ch)?exps\.")
@@ -57,6 +57,7 @@ def with_gguf_layout(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
         activation_size=_clamp_untrusted(max(map(reader.count_activations, by_layer))),
         has_head_masks="attn_rel_bias.weight" in by_layer[0],
         has_index_scores=reader.has_index_scores(),
+        block_selection=reader.read_block_selection(),
         is_tied=bool(tied_bytes),
         draft_head=reader.read_draft_head(by_layer, non_layer_sizes),
         pooling=pooling,
@@ -218,9 +219,15 @@ class _LayerReader:
         return card.n_kv_heads * (card.head_dim + value_dim) + indexer_size
 
     def has_index_scores(self) -> bool:
-        """Return whether sparse attention scores each position. The scores of blocks are smaller than a mask."""
-        scores_blocks = self._get_size("attention.indexer.kpool") or self._get_size("attention.compress_ratios")
-        return self._get_size("attention.indexer.top_k") > 0 and not scores_blocks
+        """Return whether sparse attention scores each position, rather than blocks of them."""
+        return self._get_size("attention.indexer.top_k") > 0 and self.read_block_selection() is None
+
+    def read_block_selection(self) -> BlockSelection | None:
+        """Return how sparse attention selects the blocks that it has scored, or None if it scores no blocks."""
+        has_blocks = self._get_size("attention.indexer.kpool") or self._get_size("attention.compress_ratios")
+        if not has_blocks or not self._get_size("attention.indexer.top_k"):
+            return None
+        return "list" if self._card.family == "qwen4exp" else "mask"
 
     def _count_indexer_elements(self, tensors: Tensors) -> int:
         """Return the elements per position that the indexer of sparse attention caches."""

@@ -5,12 +5,13 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none
 from exo_cli.engine.core.models.tensor_split import TensorSlice
 
 Size = Annotated[int, Field(ge=0, lt=1 << 60)]
 Pooling = Literal["mean", "cls", "last", "rank"]
 """How llama.cpp reduces an input's hidden states to a vector, or with `rank` to a score."""
+BlockSelection = Literal["list", "mask"]
 KV_GROUP_SIZE = 32
 """The features of a quantized key or value that share a 16-bit scale."""
 
@@ -180,6 +181,8 @@ class GgufLayout(FrozenModel):
         activation_size: The most intermediate values per token that any layer needs.
         has_head_masks: Whether a position bias gives each attention head its own mask. Absent before format 7.
         has_index_scores: Whether an indexer scores every cached position for each token. Absent before format 11.
+        block_selection: If an indexer scores blocks of positions, whether attention can take the best as a `list` of
+            rows, or only as a `mask` of its own. Absent before format 12.
         is_tied: Whether the output head is that second copy.
         draft_head: The head that the file is or contains. Absent before format 6.
         pooling: Set for an embedding or reranking model. Absent before format 6.
@@ -194,6 +197,7 @@ class GgufLayout(FrozenModel):
     activation_size: Size
     has_head_masks: bool = False
     has_index_scores: bool = False
+    block_selection: BlockSelection | None = Field(default=None, exclude_if=is_none)
     is_tied: bool = False
     draft_head: DraftHead | None = None
     pooling: Pooling | None = None

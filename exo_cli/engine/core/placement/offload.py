@@ -47,6 +47,7 @@ _LENDING_BATCH_TOKENS = 32
 """From this size on, a batch needs the part of the compute buffer that is otherwise lent to the expert cache."""
 _HEAD_MASK_BATCH_TOKENS = 128
 """With the usual batch and a long context, a mask for each head would fill a whole card."""
+_FIRST_CAPABILITY_WITH_ROW_LISTS = (7, 5)
 MAX_SLOTS = 8
 _N_CHECKPOINTS = 3
 """Per slot. With a prompt cache, the server keeps one, and the room of the others goes to the engine's saved states."""
@@ -157,6 +158,13 @@ def can_cache_experts(layout: GgufLayout, n_gpus: int, first_expert_layer: int) 
 def runs_cache_in_graph(budget: MachineBudget, device: Device) -> bool:
     """Return whether a GPU looks up and fills the expert cache itself. Others wait for the host at every layer."""
     return budget.caches_experts_in_graph and device.backend == "cuda" and not device.shares_ram
+
+
+def _reads_row_lists(device: Device) -> bool:
+    """Return whether a card's attention can read a list of the cache's rows, instead of masking the whole cache."""
+    if device.backend == "cuda":
+        return device.compute_capability is None or device.compute_capability >= _FIRST_CAPABILITY_WITH_ROW_LISTS
+    return device.backend == "vulkan"
 
 
 def count_margin_bytes(device: Device) -> int:
@@ -271,8 +279,17 @@ class _Planner:
             # Any token from a draft head may be rejected, so a recurrent state is saved for each token of a draft.
             n_snapshots=count_draft_tokens(self._draft_head) if self._draft_head else 0,
             max_logit_rows=self._settings.n_slots * (1 + LOOKUP_DRAFT_TOKENS) if limits_logits else None,
-            has_single_mask=limits_logits and on_gpu and len(self._select_devices()) == 1 and not self._is_split,
+            has_single_mask=limits_logits and on_gpu and self._has_single_mask(card.gguf_layout),
         )
+
+    def _has_single_mask(self, layout: GgufLayout | None) -> bool:
+        """Return whether the GPUs hold one attention mask, or in its place the smaller scores of listed blocks."""
+        devices = [device for device, _ in self._select_devices()]
+        if self._is_split or len(devices) != 1:
+            return False
+        if layout is None or layout.block_selection is None:
+            return True
+        return layout.block_selection == "list" and _reads_row_lists(devices[0])
 
     def _choose_batch_tokens(self, layout: GgufLayout | None, *, on_gpu: bool) -> int:
         """Return the prefill batch size: the user's choice or a default, unless the model's inputs need more."""
@@ -340,26 +357,31 @@ class _Planner:
         if not can_cache_experts(self._layout, len(assignment.devices), assignment.first_expert_layer):
             return assignment
         [part] = assignment.devices
-        cached_end = self._find_cached_end(assignment)
+        cached_end, staging_bytes = self._place_head_experts(assignment)
         freed_bytes = self._expert_bytes_before[cached_end] - self._expert_bytes_before[assignment.first_expert_layer]
         spare_bytes = next(size for device, size in gpu_budgets if device == part.device) - part.memory_bytes
+        cache_bytes = freed_bytes + spare_bytes - staging_bytes
+        if cache_bytes <= 0:
+            return assignment
         return assignment._replace(
             first_expert_layer=cached_end,
             devices=(part._replace(memory_bytes=part.memory_bytes + spare_bytes),),
-            expert_cache_bytes=freed_bytes + spare_bytes,
+            expert_cache_bytes=cache_bytes,
             lent_cache_bytes=self._count_lent_bytes(part.device),
         )
 
-    def _find_cached_end(self, assignment: _Assignment) -> int:
-        """Return the end of the layers whose experts are cached.
+    def _place_head_experts(self, assignment: _Assignment) -> tuple[int, int]:
+        """Return the end of the layers whose experts go to RAM, and the size of any staging buffer for a head's.
 
         A model's own draft head cannot use the cache. So its experts stay on the GPU, unless that leaves no cache.
         """
         head = self._draft_head
         if head is None or head.is_whole_file:
-            return self._n_layers
+            return self._n_layers, 0
         head_start = self._n_layers - head.n_layers
-        return head_start if assignment.first_expert_layer < head_start else self._n_layers
+        if assignment.first_expert_layer < head_start:
+            return head_start, 0
+        return self._n_layers, self._layout.largest_tensor_bytes
 
     def _count_lent_bytes(self, device: Device) -> int:
         """Return the part of a GPU's compute buffer that only large batches need, if the expert cache may borrow it."""

@@ -22,7 +22,9 @@ def read_layout(shapes, keys):
 @pytest.mark.parametrize(("ratios", "has_scores"), [(None, True), ((1, 4), False)])
 def test_only_an_indexer_of_single_positions_has_large_scores(ratios, has_scores):
     keys = {"attention.indexer.top_k": 8, "attention.compress_ratios": ratios}
-    assert read_layout({"attn_k": (32, 64)}, keys).has_index_scores == has_scores
+    layout = read_layout({"attn_k": (32, 64)}, keys)
+    assert layout.has_index_scores == has_scores
+    assert layout.block_selection == (None if has_scores else "mask")
 
 
 def read_layer(shapes, keys):

@@ -7,7 +7,9 @@ from hypothesis import strategies as st
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.placement import choose_plan
+from exo_cli.engine.core.placement.gguf_memory import GgufMemory
 from exo_cli.engine.core.placement.ledger import find_overcommitments
+from exo_cli.engine.core.placement.offload import MachineBudget, Settings, count_margin_bytes, plan_stage
 from exo_cli.engine.core.placement.proposers.expert_cache import estimate_step_seconds, has_expert_cache
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.tuning import list_trial_values
@@ -105,3 +107,22 @@ def test_default_never_loses_a_model_its_speed_or_its_prompt_cache(name, card_gi
     assert estimate_step_seconds(default) <= 1.15 * estimate_step_seconds(fixed)  # A head may take that much.
     assert default.shards[0].offload.prompt_cache_bytes
     assert default.shards[0].offload.defaults_to_mtp >= fixed.shards[0].offload.defaults_to_mtp
+
+
+@pytest.mark.parametrize(
+    ("device", "measured_mib"),
+    [({}, 1149), ({"compute_capability": (6, 1)}, 2178), ({"backend": "rocm"}, 2178)],
+    ids=["row lists", "Pascal", "ROCm"],
+)
+def test_long_context_has_room_for_the_scores_and_mask_of_its_blocks(device, measured_mib):
+    """The compute buffers are those of llama.cpp b13520 with row lists and without, for experts in RAM."""
+    card = with_gguf_layout(*read_real_width_model(QWEN4))
+    command = PlaceInstance(model_card=card, engine="llamacpp", draft="none")
+    gpu = make_card_device(24, **device)
+    budget = MachineBudget(64 << 30, [(gpu, gpu.free_bytes)], limits_logits=True)
+    settings = Settings(n_contexts=1, n_slots=4, gpu_batch_tokens=2048, caches_experts=True)
+    offload = plan_stage(command, 262144, settings, budget)
+    memory = GgufMemory(card, 262144, n_slots=4, batch_tokens=2048)
+    layer_bytes = sum(layer.dense_bytes + memory.cache_bytes(layer) for layer in memory.layout.layers)
+    other_bytes = layer_bytes + memory.layout.output_bytes + offload.plan.expert_cache_bytes + count_margin_bytes(gpu)
+    assert 1 <= (offload.devices[0].memory_bytes - other_bytes) / (measured_mib << 20) < 1.75
