@@ -15,8 +15,19 @@ import zstandard
 from tests.e2e.cluster import Home
 from tests.support import fork_server
 
-COMMITS = "579156e", "f07effbc", "d938b0e8", "8d561d0d", "01cbafce", "b7df1a4d", "b0655c3a", "590ee9dd", "844a74c9"
-RELEASES = V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9 = [
+COMMITS = (
+    "579156e",
+    "f07effbc",
+    "d938b0e8",
+    "8d561d0d",
+    "01cbafce",
+    "b7df1a4d",
+    "b0655c3a",
+    "590ee9dd",
+    "844a74c9",
+    "0cd04281",
+)
+RELEASES = V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10 = [
     Path(__file__).parents[1] / "data" / "compat" / commit for commit in COMMITS
 ]
 RELEASE = V0_1
@@ -33,6 +44,8 @@ EXO = Path(sys.executable).with_name("exo")
 
 FORMAT_10_FIELD = re.compile(r"\.is_abandoned$|\.limits_logits$|^\.declarations\.[^\[]+\.revision\.specs$")
 """What a state of format 10 does not keep: two flags that nothing reads, and the current specs, which it left empty."""
+FORMAT_11_FIELD = re.compile(r"\.limits_logits\b")
+"""What a state of format 11 does not keep: a flag that nothing reads."""
 
 
 def read_fixture_bytes(name, release):

@@ -5,14 +5,14 @@ from contextlib import closing
 
 import pytest
 
-from tests.compat.fixtures import V0_5, V0_6, V0_7, V0_8, V0_9, read_fixture
+from tests.compat.fixtures import V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, read_fixture
 from tests.e2e.cluster import Home
 from tests.support.tables import read_table
 
 pytestmark = pytest.mark.long
 JOBS = [
     pytest.param(release / "batch", name, arguments, id=f"{release.name}-{name}")
-    for release in (V0_5, V0_6, V0_7, V0_8, V0_9)
+    for release in (V0_5, V0_6, V0_7, V0_8, V0_9, V0_10)
     for name, arguments in read_fixture("batch/jobs.json", release).items()
 ]
 

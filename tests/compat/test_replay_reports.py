@@ -1,4 +1,4 @@
-"""The logs of every release give the records, incidents, findings and instances that 0.8.0 or 0.9.0 read from them.
+"""The logs of every release give the records, incidents, findings and instances that 0.8.0 to 0.10.0 read from them.
 
 Nothing here depends on a released state hash or on the wording of a message.
 """
@@ -12,21 +12,25 @@ from exo_cli.engine.core.protocol.upgrade import complete_state
 from exo_cli.engine.core.state import load
 from tests.compat.fixtures import (
     FORMAT_10_FIELD,
+    FORMAT_11_FIELD,
     V0_8,
     V0_9,
+    V0_10,
     assert_keeps_values,
     read_fixture,
     read_fixture_bytes,
     run_exo_json,
 )
 
-REPLAYS = read_fixture("replays.json.zst", V0_8) | read_fixture("replays.json.zst", V0_9)
+REPLAYS = {
+    log: replay for release in (V0_8, V0_9, V0_10) for log, replay in read_fixture("replays.json.zst", release).items()
+}
 PROSE_KEYS = {"cause", "consequences", "effect", "pattern", "why", "next", "look", "remedy", "advice"}
 
 
 def list_moments(release):
     return [
-        pytest.param(release / log, moment, id=f"{log}-{name}")
+        pytest.param(release / log, moment, id=f"{release.name}-{log}-{name}")
         for log, moments in read_fixture("moments.json.zst", release).items()
         for name, moment in moments.items()
     ]
@@ -107,7 +111,9 @@ def test_log_keeps_its_records_incidents_and_findings(log):
     assert_same_entries(item["downtime"], released["downtime"])
     assert_same_entries(item["findings"], check["findings"])
     assert describe_instances(item["state"]) == describe_instances(released["state"])
-    if log.startswith(V0_9.name):
+    if log.startswith(V0_10.name):
+        assert_keeps_values(item["state"], released["state"], dropped=FORMAT_11_FIELD)
+    elif log.startswith(V0_9.name):
         assert_keeps_values(item["state"], released["state"], dropped=FORMAT_10_FIELD)
     else:
         assert_keeps_values(item["state"], released["state"])
@@ -124,14 +130,14 @@ def test_records_and_snapshot_give_the_released_instances(log, moment):
     assert_keeps_placements(snapshot, moment["state"])
 
 
-@pytest.mark.parametrize(("log", "moment"), list_moments(V0_9))
+@pytest.mark.parametrize(("log", "moment"), list_moments(V0_9) + list_moments(V0_10))
 def test_records_and_snapshot_give_the_whole_released_state(log, moment):
     folded, snapshot = replay_moment(log, moment)
     assert load(folded).hash() == load(snapshot).hash()
     assert_keeps_values(folded, moment["state"], dropped=FORMAT_10_FIELD)
 
 
-@pytest.mark.parametrize("release", [V0_8, V0_9], ids=lambda path: path.name)
+@pytest.mark.parametrize("release", [V0_8, V0_9, V0_10], ids=lambda path: path.name)
 def test_bug_report_keeps_its_incidents(tmp_path, release):
     file = tmp_path / "report.json"
     file.write_bytes(read_fixture_bytes("report.json.zst", release))

@@ -14,7 +14,7 @@ from pydantic_core import to_jsonable_python
 from exo_cli.engine.core.events import Event
 from exo_cli.engine.core.state import State
 from exo_cli.engine.store.presets import Preset
-from tests.compat.fixtures import DROPPED_FIELD, V0_7, V0_9, read_fixture
+from tests.compat.fixtures import DROPPED_FIELD, FORMAT_11_FIELD, V0_7, V0_9, V0_10, read_fixture
 
 STORED_TYPES = {"state": State, "event": Event, "preset": Preset}
 UPGRADED_DEFAULTS = ["state.instances.placement omits null", "event[NodeJoined].roster omits null"]
@@ -46,8 +46,13 @@ def entries():
     return {entry for name, stored in STORED_TYPES.items() for entry in describe_defaults(stored, name)}
 
 
-def test_stored_types_keep_the_defaults_of_0_9(entries):
+def test_stored_types_keep_the_defaults_of_0_10(entries):
     """To change one, write the old default into older data in `core/protocol/upgrade.py`."""
+    missing = [entry for entry in read_fixture("surface/defaults.json.zst", V0_10) if entry not in entries]
+    assert [entry for entry in missing if not FORMAT_11_FIELD.search(entry)] == []
+
+
+def test_stored_types_keep_the_defaults_of_0_9(entries):
     missing = [entry for entry in read_fixture("surface/defaults.json.zst", V0_9) if entry not in entries]
     assert [entry for entry in missing if "is_abandoned" not in entry and "limits_logits" not in entry] == []
 
