@@ -52,7 +52,7 @@ def measure_error(hardware, model, prompt, entries):
 
 
 def assert_matches_cpu(home, hardware, model, max_error=MAX_ERROR):
-    """Check one request alone, and then several at once, one of which is cached."""
+    """Check one request alone, and then several at once, one of which is cached. Return their errors."""
     prompts = create_prompts(hardware, model)
     answers = [complete(home, prompts[0])]
     with ThreadPoolExecutor(len(prompts)) as pool:
@@ -61,3 +61,4 @@ def assert_matches_cpu(home, hardware, model, max_error=MAX_ERROR):
     errors = [measure_error(hardware, model, prompt, entries) for prompt, entries in pairs]
     print("logprob errors:", [round(error, 3) for error in errors])
     assert max(errors) < max_error
+    return errors

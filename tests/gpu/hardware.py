@@ -15,6 +15,7 @@ from exo_cli.engine.system.software.llama_server import locate_program
 from tests.e2e.llama_nodes import LOAD_SECONDS, write_ascii_model
 from tests.engine.inference import smollm
 from tests.engine.inference.llamacpp_env import require_lavapipe_env
+from tests.models.model_cache import ModelCache
 
 IS_REAL = bool(os.environ.get("EXO_TEST_REAL_GPU"))
 _USER_PROGRAM = locate_program() if IS_REAL else None
@@ -44,6 +45,16 @@ def select_hardware(folder):
     environment = require_lavapipe_env() | {"GGML_VK_VISIBLE_DEVICES": "0", EMULATE_GPU_ENV: "1"}
     model = write_ascii_model(folder / "dense.gguf", layers=4, hidden=128, intermediate=128, context=4096)
     return Hardware(Path(environment["EXO_LLAMA_SERVER"]), model, environment)
+
+
+def create_mixture(hardware, folder):
+    """Return a mixture of experts, which on a real GPU is Granite from the model cache.
+
+    Random experts are unrelated, so the error of a random mixture shows only how often rounding has swapped two.
+    """
+    if not IS_REAL:
+        return write_ascii_model(folder / "moe.gguf", layers=4, intermediate=128, experts=64, context=4096)
+    return ModelCache(program_folder=hardware.program.resolve().parent).gguf("granite-moe", "Q4_0")
 
 
 def read_state(home):

@@ -37,10 +37,11 @@ REFERENCES_DIR = DEFAULT_ROOT / "references"
 
 
 class ModelCache:
-    def __init__(self, root=DEFAULT_ROOT):
+    def __init__(self, root=DEFAULT_ROOT, program_folder=None):
         root.mkdir(parents=True, exist_ok=True)
         self.root = root
         self.hub = root / "huggingface" / "hub"
+        self._program_folder = program_folder
         self._checkpoints = {}
 
     def checkpoint(self, size):
@@ -85,7 +86,9 @@ class ModelCache:
             return {tensor.name: tensor for tensor in GGUFReader(Path(folder, "part-00002-of-00002.gguf")).tensors}
 
     def program(self, name):
-        """Return a llama.cpp program that `make llama-server` has built."""
+        """Return a llama.cpp program from `program_folder`, or else the one that `make llama-server` has built."""
+        if self._program_folder and (self._program_folder / name).exists():
+            return self._program_folder / name
         return require_program(name)
 
 

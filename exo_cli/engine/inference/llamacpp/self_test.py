@@ -34,7 +34,11 @@ from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.system.software.llama_server import choose_build
 
 LIMIT = 0.15
-"""The largest RMS logprob error that passes."""
+"""The largest RMS logprob error that passes.
+
+Other kernels and coarser rounding cost under 0.03, and a wrong rotation or a lost expert over 0.3. That gap exists only
+because no rounding can change these models' choice of experts. With its near ties, a trained mixture reaches 0.5.
+"""
 MODES: tuple[rpc.SelfTestMode, ...] = ("alone", "batched")
 _MAX_PROMPT_TOKENS = 240
 """With its output, the longest request crosses a block of llama.cpp's KV cache, which has 256 positions."""
