@@ -107,7 +107,12 @@ def _check_saved_proxy(host: str) -> None:
 
 
 def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> AgentSettings:
-    """Point Codex at the backend with `-c` overrides and a catalog file that describes the model."""
+    """Point Codex at the backend with `-c` overrides and a catalog file that describes the model.
+
+    Codex deprecates `-c`, but nothing else outranks the user's and the project's settings in every subcommand, and it
+    refuses to start with a key that it has dropped. A profile would have to be in the user's Codex folder, would
+    receive whatever Codex saves, such as trusted projects, and would select OpenAI if it were missing.
+    """
     _check_saved_proxy(urlsplit(backend.url).hostname or LOOPBACK)
     catalog = directory / "models.json"
     settings = {
