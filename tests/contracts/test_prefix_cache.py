@@ -2,26 +2,26 @@
 
 import json
 import signal
+import sys
 
+import psutil
 import pytest
 
 from exo_cli.engine.core.chunks import GeneratedToken
 from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.models.gguf_mlx import converted_card
-from exo_cli.engine.core.placement.offload import FULL_CPU_BATCH_TOKENS
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.stable_prompts import digest_message
 from exo_cli.engine.core.tasks import ChatMessage, PartialResponse, TokenizerQuery
 from exo_cli.engine.core.tools import Tool
-from exo_cli.engine.inference.llamacpp.settings import default_plan
 from exo_cli.engine.inference.prefixes import MIN_IDLE_PREFILL_TOKENS
 from exo_cli.engine.runner.protocol import Generate, LimitCache, Memory, PauseIdlePrefill, Step
 from exo_cli.engine.store.inventory import read_gguf
 from exo_cli.engine.system.home.saved_prefixes import UNSAVED_TAG, delete_saved_prefixes, ensure_history_tag
-from tests.e2e.cluster import wait_until
+from tests.e2e.cluster import filter_by_argument, wait_until
 from tests.engine.inference.llamacpp.random_gguf import CACHE_KINDS, write_cache_model, write_model
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS
-from tests.engine.runner.child_harness import RunnerProcess, make_instance
+from tests.engine.runner.child_harness import RunnerProcess, plan_llamacpp
 from tests.support.agent_traffic import (
     CALL_TOKENS,
     FINAL_ANSWER,
@@ -57,10 +57,7 @@ def start(request, tmp_path_factory):
     card, headers = read_gguf(model, "tiny")
     fields = {"layers": card.n_layers, "context": CONTEXT, "model_card": card}
     if engine != "mlx":
-        fields["model_card"] = with_gguf_layout(card, headers)
-        [shard] = (instance := make_instance("llamacpp", **fields)).shards
-        plan = default_plan(instance, shard, has_gpu=False).model_copy(update={"batch_tokens": FULL_CPU_BATCH_TOKENS})
-        fields["shards"] = (shard.model_copy(update={"offload": plan}),)
+        fields |= plan_llamacpp(with_gguf_layout(card, headers), CONTEXT)
 
     def start_runner(*options, module="exo_cli.engine.runner.child", **instance_options):
         runner = RunnerProcess(*options, cache=folder / "cache", env=BACKEND_ENVS.get(engine, dict)(), module=module)
@@ -122,6 +119,23 @@ def test_step_after_a_short_message_keeps_the_conversation(runner, n_characters)
     count_prefilled(runner, first)
     [n_cached] = count_cached(runner, step)
     assert n_cached > len(system) + n_characters
+
+
+def test_continuing_a_conversation_writes_no_slot_file(runner):
+    servers = psutil.Process(runner.pid).children(recursive=True)
+    if not (servers := filter_by_argument(servers, "--slot-save-path")) or sys.platform != "linux":
+        pytest.skip("not run: needs llama.cpp on Linux")
+    first, *later = invent_conversation("X", invent_text("copies", 900), (3, 1), step_characters=100)
+
+    def count_written_bytes(requests):
+        before = servers[0].io_counters().write_chars
+        for request in requests:
+            count_prefilled(runner, request)
+        return servers[0].io_counters().write_chars - before
+
+    system_prompt_bytes = count_written_bytes([first])
+    assert system_prompt_bytes > 100_000
+    assert count_written_bytes([*later, rewind(later[-1])]) < 10_000  # Its log.
 
 
 def test_rewind_keeps_all_before_the_latest_user_message(runner):

@@ -146,7 +146,7 @@ def test_turn_boundaries_are_where_whole_later_prompts_diverge():
         for seed in range(3):
             *_, params = generate_turns(random.Random(f"{name} {seed}"), ["<s>"], 20)
             prompt = render(params, formats)
-            boundaries = find_turn_boundaries(params, prompt, formats, list, len(prompt))
+            boundaries = find_turn_boundaries(params, prompt, formats, list, len(prompt)).positions
             step = _create_tool_step(params.enabled_tools[0]) if params.enabled_tools else (answer,)
             later_messages = [params.messages + step, (*params.messages, answer, question)]
             if history := _select_history(params.messages):

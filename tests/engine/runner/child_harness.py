@@ -12,9 +12,11 @@ from itertools import pairwise
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.placement.offload import FULL_CPU_BATCH_TOKENS, MAX_CHECKPOINTS
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.strategies import load_strategy
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.inference.llamacpp.settings import default_plan
 from exo_cli.engine.runner.protocol import (
     REPORT_ADAPTER,
     Assign,
@@ -56,6 +58,15 @@ def make_instance(engine, *, layers=4, ranks=1, borders=None, context=512, strat
     return Instance(
         instance_id="i-1", model_card=card, engine=engine, strategy=strategy, context_tokens=context, shards=shards
     ).model_copy(update={"draft": "none", **fields})
+
+
+def plan_llamacpp(card, context):
+    """Return the fields of an instance that llama.cpp runs on the CPU of a machine with ample RAM."""
+    instance = make_instance("llamacpp", layers=card.n_layers, context=context, model_card=card)
+    [shard] = instance.shards
+    sizes = {"batch_tokens": FULL_CPU_BATCH_TOKENS, "n_checkpoints": MAX_CHECKPOINTS}
+    plan = default_plan(instance, shard, has_gpu=False).model_copy(update=sizes)
+    return {"model_card": card, "shards": (shard.model_copy(update={"offload": plan}),)}
 
 
 def make_chat_params(text="hello", *, stop=(), **sampling):

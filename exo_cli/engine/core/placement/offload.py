@@ -49,8 +49,10 @@ _HEAD_MASK_BATCH_TOKENS = 128
 """With the usual batch and a long context, a mask for each head would fill a whole card."""
 _FIRST_CAPABILITY_WITH_ROW_LISTS = (7, 5)
 MAX_SLOTS = 8
-_N_CHECKPOINTS = 3
-"""Per slot. With a prompt cache, the server keeps one, and the room of the others goes to the engine's saved states."""
+_N_CHECKPOINTS, MAX_CHECKPOINTS = 3, 32
+"""Per slot. A step adds at least two, so the first number serves one step, and the second a turn of sixteen."""
+_CHECKPOINT_RAM_FRACTION = 0.25
+"""The part of the RAM that a plan leaves which goes to more checkpoints."""
 
 
 class MachineBudget(NamedTuple):
@@ -571,7 +573,11 @@ class _Planner:
         plan = self._build_plan(assignment, memory, checkpoint_bytes)
         gpu_bytes = sum(part.memory_bytes for part in assignment.devices)
         total_bytes = self._count_ram(assignment, plan, checkpoint_bytes) + gpu_bytes
-        excess_bytes = self._count_excess_bytes(assignment, total_bytes)
+        spare_bytes = self._count_spare_bytes(assignment, total_bytes)
+        excess_bytes = max(0, -spare_bytes)
+        if spare_bytes > 0 and self._is_rank0:
+            plan = _add_checkpoints(plan, checkpoint_bytes, int(spare_bytes * _CHECKPOINT_RAM_FRACTION))
+            total_bytes = self._count_ram(assignment, plan, checkpoint_bytes) + gpu_bytes
 
         mapped_bytes = 0
         if self._command.mmap_experts and not self._is_split:  # A split across machines ignores the option.
@@ -581,12 +587,23 @@ class _Planner:
         devices = tuple(part.to_reservation() for part in assignment.devices)
         return Offload(plan, devices, memory_bytes=total_bytes - mapped_bytes, excess_bytes=excess_bytes - mapped_bytes)
 
-    def _count_excess_bytes(self, assignment: _Assignment, total_bytes: int) -> int:
-        """Return by how much an assignment that needs `total_bytes` of RAM and GPU memory is over budget, or 0."""
+    def _count_spare_bytes(self, assignment: _Assignment, total_bytes: int) -> int:
+        """Return the budget, possibly negative, left by an assignment that takes `total_bytes` of RAM and GPUs."""
         # The GPUs were filled within their budgets, so only the RAM or the node's total can be exceeded.
         discrete_gpu_bytes = sum(part.memory_bytes for part in assignment.devices if not part.device.shares_ram)
         ram_bytes = total_bytes - discrete_gpu_bytes  # An integrated GPU takes its memory from the RAM.
-        excess_bytes = max(0, ram_bytes - self._budget.ram_bytes)
+        spare_bytes = self._budget.ram_bytes - ram_bytes
         if self._budget.total_bytes is None:
-            return excess_bytes
-        return max(excess_bytes, total_bytes - self._budget.total_bytes)
+            return spare_bytes
+        return min(spare_bytes, self._budget.total_bytes - total_bytes)
+
+
+def _add_checkpoints(plan: OffloadPlan, checkpoint_bytes: int, ram_bytes: int) -> OffloadPlan:
+    """Spend up to `ram_bytes` on more checkpoints for each slot, and for the copy of a slot in the prompt cache."""
+    if not checkpoint_bytes or not plan.prompt_cache_bytes:
+        return plan
+    n_added = min(MAX_CHECKPOINTS - plan.n_checkpoints, ram_bytes // ((plan.n_slots + 1) * checkpoint_bytes))
+    prompt_cache_bytes = plan.prompt_cache_bytes + n_added * checkpoint_bytes
+    return plan.model_copy(
+        update={"n_checkpoints": plan.n_checkpoints + n_added, "prompt_cache_bytes": prompt_cache_bytes}
+    )

@@ -1,7 +1,6 @@
 """A supervised llama.cpp server, and the requests to it over its private socket."""
 
 import hashlib
-import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -42,24 +41,15 @@ _MAX_COUNTED_IMAGES = 4096
 _IMAGE_FILLER_TOKEN = -1
 _FINAL_FIELDS = ("content", "stop", "stop_type", "timings", "tokens", "tokens_predicted")
 """By default, the last event of a stream also repeats the whole prompt."""
-_NO_CHAT_PARSER = json.dumps({"parsers": [{"type": "epsilon"}], "rules": {}, "root": 0})
-"""Some builds parse all output so far as a chat message after each token, and fail on invalid UTF-8."""
 
 
 class Backend:
     """A llama.cpp server for one model. After `start`, any thread may call its methods.
 
     Attributes:
-        enforces_grammars: Whether the server has llguidance.
-        has_slot_files: Whether its slot files hold all of a state. If not, it keeps its own prompt cache.
-        saves_expired_cells: Whether its copies of a sliding window may fill the cache that all slots share.
-        aborts_on_repeat: Whether it cannot take back the last token of a slot in order to sample again.
         device_bytes: Its buffers on each local GPU, if its log has them.
     """
 
-    enforces_grammars = False
-    has_slot_files = True
-    saves_expired_cells = aborts_on_repeat = False
     device_bytes: tuple[int, ...] = ()
 
     def __init__(self, settings: ServerSettings, metadata: TokenizerMetadata, program: ServerProgram) -> None:
@@ -191,13 +181,13 @@ class Backend:
 
     def sample_token(self, payload: Payload) -> Chunk:
         """Return one token without streaming, which would withhold part of a character."""
-        fields = ["tokens", "completion_probabilities", "stop_type"]
+        fields = ["tokens", "completion_probabilities", "stop_type", "timings"]
         options = {"n_predict": 1, "stream": False, "return_tokens": True, "response_fields": fields}
         return self.client.call("/completion", self._to_request(payload | options))
 
     def _to_request(self, payload: Payload) -> Payload:
         """Return the body for `/completion`. With images, the prompt becomes one text and a list of image data."""
-        request = payload | {"chat_parser": _NO_CHAT_PARSER}
+        request = payload.copy()
         if images := request.pop("images", None):
             texts, image_indexes = self._split_at_images(payload["prompt"])
             request["prompt"] = self._multimodal_prompt(texts, [images[int(index)] for index in image_indexes])

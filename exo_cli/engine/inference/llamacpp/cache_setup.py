@@ -4,50 +4,36 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.fallbacks import FallbackKind
-from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.placement.gguf_memory import GgufMemory
 from exo_cli.engine.inference import EngineConfig
 from exo_cli.engine.inference.cache_files import CacheFiles
-from exo_cli.engine.inference.fallbacks import log_note, report_fallback
 from exo_cli.engine.inference.llamacpp.backend import Backend
+from exo_cli.engine.inference.llamacpp.checkpoints import CheckpointRules
 from exo_cli.engine.inference.llamacpp.disk_states import DiskStates, fingerprint_server
+from exo_cli.engine.inference.llamacpp.settings import ServerSettings
 from exo_cli.engine.inference.llamacpp.slot_files import SlotFiles
 from exo_cli.engine.inference.llamacpp.slot_table import CacheShape, SlotTable
 from exo_cli.engine.inference.llamacpp.slots import SlotPool
 from exo_cli.engine.inference.model_files import read_gguf_headers
 
-_COPY_SPEEDUP, _SPLIT_COPY_SPEEDUP = 256, 32
-"""In a split, most of a state crosses the network."""
+_CPU_COPY_SPEEDUP, _SPLIT_COPY_SPEEDUP, _GPU_COPY_SPEEDUP = 256, 32, 16
+"""In a split, most of a state crosses the network. A GPU prefills quickly, and its states cross the bus."""
 _TOKEN_BYTES, _HEADER_BYTES = 32, 4096
 """What a slot file holds besides keys, values and states."""
-_OLD_BUILD_CHECKPOINT_SPACING = 64
+_STOP_TOKENS = 32
+"""A stop adds a small batch and two checkpoints."""
 
 
 def create_slot_pool(backend: Backend, config: EngineConfig, card: ModelCard, files: Sequence[Path]) -> SlotPool:
     """Return the slot pool, with its RAM and disk tiers, for a server that has loaded `files`."""
-    settings = backend.settings
-    plan = settings.plan
-    memory = GgufMemory.for_plan(config.instance, card, plan)
-    shape = _describe_cache(backend, memory)
-
-    if not backend.has_slot_files:
-        cause = "this llama-server cannot save a slot beside an image projector or a draft model"
-        log_note("llama.cpp manages the prefix cache by itself", cause)
-        if config.prefixes_folder is not None:
-            report_fallback(FallbackKind.SAVED_PREFIXES, cause, Hint.advice("update llama.cpp"))
-        return SlotPool(SlotTable(shape, limit_bytes=0), files=None)
-
+    plan = backend.settings.plan
+    shape = _describe_cache(backend.settings, GgufMemory.for_plan(config.instance, card, plan))
     disk = None
     if config.prefixes_folder is not None:
         directory = config.prefixes_folder / fingerprint_server(files, read_state_format(backend))
         disk = DiskStates(CacheFiles(directory, config.prefixes_bytes), is_trimmable=shape.is_trimmable)
-
-    # The plan reserves RAM for `n_checkpoints` per slot, but the server may keep fewer. Saved states get the spare RAM.
-    n_unused_checkpoints = plan.n_slots * (plan.n_checkpoints - settings.n_server_checkpoints)
-    limit_bytes = plan.prompt_cache_bytes + n_unused_checkpoints * memory.checkpoint_bytes(settings.context_tokens)
-    slot_files = SlotFiles(backend.client, backend.folder, is_trimmable=shape.is_trimmable)
-    return SlotPool(SlotTable(shape, limit_bytes, has_disk=disk is not None), slot_files, disk)
+    table = SlotTable(shape, plan.prompt_cache_bytes, has_disk=disk is not None)
+    return SlotPool(table, SlotFiles(backend.client, backend.folder), disk)
 
 
 def read_state_format(backend: Backend) -> list[object]:
@@ -59,32 +45,28 @@ def read_state_format(backend: Backend) -> list[object]:
     return state_format
 
 
-def _describe_cache(backend: Backend, memory: GgufMemory) -> CacheShape:
-    """Describe a server's KV cache, and the bugs of older llama.cpp builds that apply to this model."""
-    settings = backend.settings
+def _describe_cache(settings: ServerSettings, memory: GgufMemory) -> CacheShape:
+    plan = settings.plan
 
-    def count_bytes(n_tokens: int) -> int:
-        """Estimate the size of a slot's file. Recent builds add the slot's checkpoints to it."""
-        checkpoints_bytes = settings.n_server_checkpoints * memory.checkpoint_bytes(n_tokens)
+    def count_bytes(n_tokens: int, n_checkpoints: int) -> int:
         state_bytes = memory.sequence_bytes(n_tokens, settings.draft_head)
+        checkpoints_bytes = n_checkpoints * memory.checkpoint_bytes(n_tokens)
         return _HEADER_BYTES + _TOKEN_BYTES * n_tokens + state_bytes + checkpoints_bytes
 
-    has_sliding_window = any(spec.window for spec in memory.layout.specs)
-    has_recurrent_state = any(spec.state_size for spec in memory.layout.specs)
+    copy_speedup, stop_tokens = _GPU_COPY_SPEEDUP, _STOP_TOKENS
+    if settings.remote_layers:  # A stop drains the pipeline, and so does its checkpoint one batch earlier.
+        copy_speedup, stop_tokens = _SPLIT_COPY_SPEEDUP, 2 * plan.batch_tokens
+    elif settings.is_cpu_only:
+        copy_speedup = _CPU_COPY_SPEEDUP
     return CacheShape(
-        n_slots=settings.plan.n_slots,
-        cache_tokens=settings.plan.cache_tokens,
+        n_slots=plan.n_slots,
+        cache_tokens=plan.cache_tokens,
         is_trimmable=memory.layout.is_trimmable,
         count_bytes=count_bytes,
-        copy_speedup=_SPLIT_COPY_SPEEDUP if settings.remote_layers else _COPY_SPEEDUP,
-        # The server drains the pipeline at a stop, and for a checkpoint of its own one batch earlier.
-        drain_tokens=2 * settings.plan.batch_tokens if settings.remote_layers else 0,
-        # An older build's checkpoints include the positions that have left the sliding window ("expired cells").
-        # Restoring one can overfill the shared cache, so a slot may rewind to a checkpoint only while it runs alone.
-        rewinds_alone=backend.saves_expired_cells and has_sliding_window,
-        # With a recurrent state, an older build aborts if a request repeats exactly the prompt that a slot has cached.
-        aborts_on_repeat=backend.aborts_on_repeat and has_recurrent_state,
-        checkpoint_spacing=_OLD_BUILD_CHECKPOINT_SPACING if backend.aborts_on_repeat else 0,
+        copy_speedup=copy_speedup,
+        checkpoint_rules=CheckpointRules(plan.n_checkpoints, plan.batch_tokens),
+        stop_tokens=stop_tokens,
+        has_kv_rows=settings.uses_kv_rows,
     )
 
 

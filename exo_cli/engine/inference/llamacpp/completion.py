@@ -3,12 +3,12 @@
 The server cannot change a request while it runs, but a request that ends or is cancelled leaves its KV cache in its
 slot. So one loop sends the prompt and the output so far again whenever:
 
-- the prefill reaches a position at which the slot is saved, ends a chunk, or pauses for another client;
+- the prefill reaches a stop, ends a chunk, or pauses for another client or for a copy of its slot;
 - the output has used the KV cache that was reserved for it;
 - a token changes the presence and frequency penalties, which llama.cpp would also apply to the prompt's tokens;
 - the output has doubled, and with it the window of a presence penalty that the server applies;
-- a token breaks a grammar that the server does not enforce;
-- a token lacks the requested logprobs, which most builds omit when they verify a draft;
+- a token breaks the grammar;
+- a token lacks the requested logprobs, which the server omits when it verifies a draft;
 - a token keeps repeating or the output is empty, which are the server's only signs of NaN logits.
 """
 
@@ -41,8 +41,6 @@ _DRAFT_COUNTS = ("draft_n", "draft_n_accepted")
 _MAX_TOKENS_WITHOUT_DRAFT = 2
 """The server has no switch for drafts per request, but leaves no room for one in a request for this many tokens."""
 _SUSPECT_REPEATS = 32
-_OVERRUN_CHUNKS = 2
-"""A token is cached when the next one is sent. After this many chunks, a slot holds more than the output so far."""
 
 
 class Completion:
@@ -52,8 +50,7 @@ class Completion:
       The caller gets cumulative token counts, and progress only before the first output.
     - The `lease` holds the slot. The `gate` pauses long prefills so that clients take turns, and `prefill` is the
       gate's record of this response. A *chunked prefill* sends a longer prefix of the prompt with each request.
-    - A *local grammar* is enforced here and not by the server: a token that breaks the grammar is sampled again.
-    - A server that `aborts_on_repeat` is an old build that crashes if it is sent exactly the prompt that it has cached.
+    - A grammar is enforced here and not by the server: a token that breaks it is sampled again.
     """
 
     def __init__(
@@ -76,16 +73,18 @@ class Completion:
         local_penalties = PENALTIES if self._n_penalized_prompt_tokens is None else ()
         self._penalties = [payload[name] for name in local_penalties if name in payload]
         self._drafts_may_lack_logprobs = "n_probs" in payload and backend.settings.speculates
-        self._local_grammar = self._create_local_grammar(payload)
+        self._grammar: Guide | None = None
+        if "grammar" in payload:
+            self._grammar = Guide(backend.vocabulary, payload["grammar"], prefix=payload.get("grammar_prefix", ""))
         fields_handled_here = {
             *local_penalties,
             "penalized_prompt_tokens",
             "prompt_tokens",
             "cache_salt",
             "history_tag",
+            "grammar",
+            "grammar_prefix",
         }
-        if self._local_grammar is not None:
-            fields_handled_here |= {"grammar", "grammar_prefix"}
         self._request_template = {name: value for name, value in payload.items() if name not in fields_handled_here}
 
         # `_tokens` starts as the salted prompt, and the output is appended to it. The lease sees the same list.
@@ -113,23 +112,13 @@ class Completion:
         self._n_empty_requests = 0  # Consecutive requests that hit their token limit without producing text.
         self._sent_prompt_length = 0  # The length of the latest request's prompt.
         self._previous_prefill_end = 0  # The length of the latest prefix that was sent only to be prefilled.
-        self._n_chunks_since_stop = 0  # Counts from the chunk at which the current request was to stop.
 
         # What a response can require of the next request.
         self._must_pause_prefill = False  # It is another client's turn.
+        self._must_copy_slot = False  # Other requests wait for the prompt that has just been prefilled.
         self._must_resample = False  # The latest token was unusable.
         self._must_avoid_drafts = False  # A draft token lacked its logprobs.
         self._must_check_for_nan = False  # The output suggests NaN logits.
-
-    def _create_local_grammar(self, payload: Payload) -> Guide | None:
-        """Return a local grammar if the payload has a grammar that the server cannot enforce, or else None."""
-        # The server applies a grammar from its start in every request, so it cannot continue text that has begun.
-        prompt_ends_mid_grammar = "grammar_prefix" in payload
-        may_take_several_requests = any(name in payload for name in PENALTIES) or self._drafts_may_lack_logprobs
-        may_start_mid_grammar = prompt_ends_mid_grammar or may_take_several_requests
-        if "grammar" in payload and (may_start_mid_grammar or not self._backend.enforces_grammars):
-            return Guide(self._backend.vocabulary, payload["grammar"], prefix=payload.get("grammar_prefix", ""))
-        return None
 
     def run(self, generated: Sequence[GeneratedToken] = ()) -> None:
         """Send requests until the completion ends, continuing after any tokens already `generated`.
@@ -168,13 +157,8 @@ class Completion:
         claim = self._lease.claim
         start = claim.position
         while claim.position < end and not self._is_finished and not self._prefill.cancelled():
-            save_position = self._lease.find_stop()
-            chunk_end = min(claim.position + chunk_tokens, save_position or end, end)
-            self._prefill_to(chunk_end)
-            if not self._is_finished:
-                claim.position = claim.slot_length = chunk_end
-                if chunk_end == save_position:
-                    self._lease.reach_stop(chunk_end)
+            with self._lease.open_request(min(claim.position + chunk_tokens, end)) as request:
+                self._prefill_to(request.end, self._handle_progress_or_error)
         return claim.position - start
 
     def _poll_cancellation(self) -> bool:
@@ -184,13 +168,12 @@ class Completion:
     def _check_for_nan(self) -> None:
         """Sample one extra token with its logprob, and raise EngineError if the logprob shows NaN logits."""
         self._must_check_for_nan = False
-        request = self._build_request(max_tokens=1) | {"n_probs": 1}
-        request.pop("grammar", None)  # The server would apply the grammar from its start, in the middle of the output.
         # NaN logits make the server repeat one token. If the client has already received such repeats, the code
         # INVALID_OUTPUT keeps the response from being resumed on another runner.
         ends_with_repeats = self._n_equal_trailing_tokens >= 2
         error_code = INVALID_OUTPUT if ends_with_repeats else "generation_failed"
-        for entry in self._backend.sample_token(request).get("completion_probabilities", ()):
+        response = self._sample_token(self._build_request(max_tokens=1) | {"n_probs": 1})
+        for entry in response.get("completion_probabilities", ()):
             check_logprob(entry, error_code)
 
     def _reserve_next_request(self) -> bool:
@@ -200,9 +183,7 @@ class Completion:
         """
         n_remaining = self._max_tokens - self._n_output_tokens
         block_tokens = count_step_tokens(self._backend.settings.context_tokens)  # The output is generated in blocks.
-        server_has_grammar = "grammar" in self._request_template
-        usual_limit = n_remaining if server_has_grammar else block_tokens  # A second request would restart the grammar.
-        self._request_max_tokens = min(n_remaining, self._choose_request_limit(usual_limit))
+        self._request_max_tokens = min(n_remaining, self._choose_request_limit(block_tokens))
         was_cancelled = not self._lease.reserve(self._tokens, self._count_tokens_to_reserve(block_tokens))
         if was_cancelled:
             self._is_finished = True
@@ -233,31 +214,44 @@ class Completion:
     def _send_next_request(self) -> None:
         """Send one request that prefills a part of the prompt or generates output, unless the prefill must pause."""
         self._gate.enter(self._prefill)  # Tell the gate that this client has work, and so needs turns.
-        save_position = self._lease.find_stop()  # The next prompt position at which to save the slot, if any.
         chunk_end = self._plan_prefill_chunk()
         if self._must_pause_prefill:  # `_plan_prefill_chunk` sets this when it is another client's turn.
             return
-        prefill_ends = [position for position in (save_position, chunk_end) if position is not None]
-        if not prefill_ends:
-            self._request_output()
-            return
-        end = min(prefill_ends)
-        self._prefill_to(end)  # An error, a cancellation or a pause can interrupt this request.
-        was_interrupted = self._is_finished or self._must_pause_prefill
-        if end == save_position and not was_interrupted:
-            self._lease.reach_stop(end)  # Saves the slot if necessary.
+        with self._lease.open_request(chunk_end or len(self._tokens)) as request:
+            if request.end < len(self._tokens):
+                self._prefill_to(request.end, self._handle_progress_or_error)
+            else:
+                self._request_output(uses_cache=request.uses_cache)
 
-    def _request_output(self) -> None:
+    def _request_output(self, *, uses_cache: bool) -> None:
         """Run one streaming request that continues the output, and pass its chunks to the caller."""
-        self._n_tokens_from_request = self._n_chunks_since_stop = 0
-        on_chunk = self._handle_chunk_with_overrun if self._backend.aborts_on_repeat else self._handle_chunk
-        self._backend.stream(self._build_request(self._request_max_tokens), on_chunk)
+        self._n_tokens_from_request = 0
+        self._must_copy_slot = False
+        request = self._build_request(self._request_max_tokens)
+        if not uses_cache:
+            request["cache_prompt"] = False
+        self._backend.stream(request, self._handle_chunk)
         self._finished_draft_counts += self._request_draft_counts
         self._request_draft_counts.clear()
-        # `_n_requests` sets the next request's seed. A request that was paused during its prefill is not counted,
+        # `_n_requests` sets the next request's seed. A request that was paused before its output is not counted,
         # so that pauses do not change the sampled text.
-        if not self._must_pause_prefill:
+        if not self._must_pause_prefill and not self._must_copy_slot:
             self._n_requests += 1
+
+    def _sample_token(self, request: Payload) -> Chunk:
+        """Run a request for one token without streaming, after any prefill that the lease demands."""
+        while True:
+            with self._lease.open_request(len(self._tokens)) as allowed:
+                if allowed.end < len(self._tokens):
+                    self._prefill_to(allowed.end, self._record_progress)
+                    continue
+                if not allowed.uses_cache:
+                    request["cache_prompt"] = False
+                response = self._backend.sample_token(request)
+                if "error" not in response:
+                    self._lease.record_prefill(int(response["timings"]["cache_n"]))
+                    self._lease.record_end(allowed.end)
+                return response
 
     def _plan_prefill_chunk(self) -> int | None:
         """Return the position up to which the next request should prefill, or None to send the whole prompt.
@@ -276,15 +270,23 @@ class Completion:
         end = start + chunk_tokens
         return end if end < len(self._tokens) else None
 
-    def _prefill_to(self, end: int) -> None:
+    def _prefill_to(self, end: int, on_chunk: ChunkCallback) -> None:
         """Have the server prefill the first `end` tokens, and discard the one token that it generates."""
         self._sent_prompt_length = end
         prompt = self._backend.spell_prompt(self._request_template, self._first_token + self._tokens[1:end])
         request = {"prompt": prompt, "n_predict": 1, "temperature": 0, "stream": True, "return_progress": True}
         images = {"images": self._request_template.get("images")}
-        self._backend.stream(request | images | self._lease.request_fields, self._handle_progress_or_error)
-        if not self._must_pause_prefill:  # A pause cancels the request before its end.
+        was_interrupted = False
+
+        def handle_chunk(chunk: Chunk) -> bool:
+            nonlocal was_interrupted
+            was_interrupted = on_chunk(chunk)
+            return was_interrupted
+
+        self._backend.stream(request | images | self._lease.request_fields, handle_chunk)
+        if not was_interrupted:
             self._previous_prefill_end = end
+            self._lease.record_end(end)
 
     def _build_request(self, max_tokens: int) -> Payload:
         """Return a request for up to `max_tokens` more output tokens, and remember the length of its prompt."""
@@ -298,22 +300,14 @@ class Completion:
         if self._n_penalized_prompt_tokens is not None:  # A wider window would penalize the prompt, and so EOS.
             request["repeat_last_n"] = self._n_penalized_prompt_tokens + self._n_output_tokens
         self._vary_seed(request)
-        self._bypass_cache_if_unsafe(request)
-        return request
-
-    def _bypass_cache_if_unsafe(self, request: Payload) -> None:
-        """Turn off `cache_prompt` in `request` if reusing the slot's cache would crash the server."""
         if self._n_requests > 0:  # The first request keeps the payload's value of `cache_prompt`.
             request["cache_prompt"] = True
-        if self._backend.aborts_on_repeat and self._lease.claim.slot_length == len(self._tokens):
-            request["cache_prompt"] = False
-        # Prepare the next check. A request for one token leaves only its prompt in the slot's cache.
-        self._lease.claim.slot_length = len(self._tokens) if request["n_predict"] == 1 else None
+        return request
 
     def _vary_seed(self, request: Payload) -> None:
         """Change the seed in `request`, so that it does not draw the same random numbers as an earlier request."""
-        # Penalties need a new request for each token. A local grammar may need several requests for the same token.
-        has_one_request_per_token = bool(self._penalties) and self._local_grammar is None
+        # Penalties need a new request for each token. A grammar may need several requests for the same token.
+        has_one_request_per_token = bool(self._penalties) and self._grammar is None
         if has_one_request_per_token:
             # Use the output's length, because the request count restarts at 0 when an interrupted response resumes.
             request["seed"] = derive_seed(request["seed"], self._n_output_tokens)
@@ -333,11 +327,17 @@ class Completion:
             self._finish_with_error(chunk)
         elif (progress := chunk.get("prompt_progress")) is not None:
             processed = int(progress["processed"])
-            self._lease.record_progress(int(progress["cache"]), processed)
+            self._record_progress(chunk)
             self._report_progress_to_caller(processed, server_prompt_length=int(progress["total"]))
             self._end_chunking_if_cache_was_lost(processed)
             self._decide_whether_to_pause(processed)
         return self._is_finished or self._must_pause_prefill
+
+    def _record_progress(self, chunk: Chunk) -> bool:
+        """Tell the lease of any prefill progress in a chunk. The request goes on."""
+        if (progress := chunk.get("prompt_progress")) is not None:
+            self._lease.record_progress(int(progress["cache"]), int(progress["processed"]))
+        return False
 
     def _report_progress_to_caller(self, n_prefilled: int, server_prompt_length: int) -> None:
         """Send the caller the prefill's progress through the whole prompt, and finish if the caller says to stop."""
@@ -363,38 +363,27 @@ class Completion:
         if not self._prefill.is_chunked:  # A chunked prefill asks the gate only between requests.
             self._must_pause_prefill = self._gate.record_progress(self._prefill, n_prefilled, self._sent_prompt_length)
 
-    def _handle_chunk_with_overrun(self, chunk: Chunk) -> bool:
-        """Like `_handle_chunk`, but never leave it to chance whether the slot holds exactly the next prompt.
-
-        A stream that is to stop runs on until its slot holds more than that, or until its end gives the slot's length.
-        """
-        if "choices" not in chunk:
-            return self._n_chunks_since_stop > 0 or self._handle_chunk(chunk)
-        if chunk["choices"][0]["finish_reason"] is not None:  # The last sampled token is not in the cache.
-            self._lease.claim.slot_length = self._sent_prompt_length + chunk["timings"]["predicted_n"] - 1
-        if self._n_chunks_since_stop or self._handle_chunk(chunk):
-            self._n_chunks_since_stop += 1
-        return self._n_chunks_since_stop > _OVERRUN_CHUNKS
-
     def _handle_chunk(self, chunk: Chunk) -> bool:
         """Handle one chunk of a request that generates output. Return True to stop the request."""
-        if "error" in chunk or "prompt_progress" in chunk:
+        if "error" in chunk:
             return self._handle_progress_or_error(chunk)
+        if (progress := chunk.get("prompt_progress")) is not None:
+            must_stop = self._handle_progress_or_error(chunk)
+            if progress["processed"] == progress["total"]:
+                self._must_copy_slot = not self._lease.end_prefill()
+            return must_stop or self._must_copy_slot
         self._has_output = True
         self._prefill.is_done = True
-        self._tell_lease_prompt_is_cached()
         [choice] = chunk["choices"]
         timings = chunk["timings"]
         self._request_draft_counts = Counter({name: timings.get(name, 0) for name in _DRAFT_COUNTS})
         n_generated_by_request = timings["predicted_n"]
         n_new_tokens = n_generated_by_request - self._n_tokens_from_request  # Subtract the tokens of earlier chunks.
         if choice["finish_reason"] is not None:  # The final chunk has no text, but may count more tokens.
+            self._lease.record_end(self._sent_prompt_length + n_generated_by_request - 1)
             self._end_request(choice["finish_reason"], n_textless_tokens=n_new_tokens)
             return True
         return self._handle_token(parse_token_id(chunk), choice, n_new_tokens)
-
-    def _tell_lease_prompt_is_cached(self) -> None:
-        self._lease.claim.sent_tokens = self._sent_prompt_length
 
     def _handle_token(self, token: int, choice: Chunk, n_reported: int) -> bool:
         """Pass a generated token to the caller, unless the token must be sampled again.
@@ -411,13 +400,14 @@ class Completion:
             self._must_avoid_drafts = True
             return True
         n_tokens = self._count_tokens_in_text(text, last_token=token, n_reported=n_reported)
-        if self._local_grammar is not None and not self._local_grammar.accept(token, text, n_tokens):
-            if self._local_grammar.ends_at(token):  # The token is an EOS that follows a complete response.
+        if self._grammar is not None and not self._grammar.accept(token, text, n_tokens):
+            if self._grammar.ends_at(token):  # The token is an EOS that follows a complete response.
                 self._finish_with_stop()
             else:
                 self._must_resample = True
             return True
         self._append_output(token, text, n_tokens)
+        self._lease.record_output()
         self._n_tokens_from_request += n_tokens
         self._emit(text, token, logprobs)
         return self._is_finished or self._stop_if_repeating()
@@ -426,14 +416,13 @@ class Completion:
         """Return how many tokens produced a chunk's `text`: one, unless a non-ASCII character spans several."""
         if n_reported <= 1 or text.isascii():
             return 1
-        # The server's count may be too high, because some builds count all tokens of a speculative draft at once.
+        # The server's count may be too high, because it may count all tokens of a speculative draft at once.
         is_single_token = self._backend.client.token_bytes([last_token]) == [text.encode()]
         return 1 if is_single_token else n_reported
 
     def _stop_if_repeating(self) -> bool:
-        """Return True to stop the stream and check for NaN logits, if a token keeps repeating and a resume is safe."""
-        can_continue = "grammar" not in self._request_template and not self._backend.aborts_on_repeat
-        self._must_check_for_nan = self._n_equal_trailing_tokens == _SUSPECT_REPEATS and can_continue
+        """Return True to stop the stream and check for NaN logits, if a token keeps repeating."""
+        self._must_check_for_nan = self._n_equal_trailing_tokens == _SUSPECT_REPEATS
         return self._must_check_for_nan
 
     def _end_request(self, finish_reason: str, n_textless_tokens: int) -> None:
@@ -444,7 +433,7 @@ class Completion:
         n_generated_by_request = self._n_tokens_from_request + n_textless_tokens
         hit_request_limit = finish_reason == "length" and n_generated_by_request >= self._request_max_tokens
         n_total_tokens = self._n_output_tokens + n_textless_tokens
-        if self._local_grammar is not None and n_textless_tokens:
+        if self._grammar is not None and n_textless_tokens:
             self._must_resample = True  # The grammar could not check the textless tokens, so sample them again.
         elif hit_request_limit and n_total_tokens < self._max_tokens:  # The next request continues the output.
             self._n_empty_requests = 0 if self._n_tokens_from_request else self._n_empty_requests + 1
@@ -452,8 +441,8 @@ class Completion:
             self._finish_with_server_reason(finish_reason, n_total_tokens)
 
     def _finish_with_server_reason(self, finish_reason: str, n_total_tokens: int) -> None:
-        """End the completion as the server reported. Raises EngineError if the model stopped within a local grammar."""
-        is_grammar_unfinished = self._local_grammar is not None  # `_emit` ends the completion when a grammar finishes.
+        """End the completion as the server reported. Raises EngineError if the model stopped within a grammar."""
+        is_grammar_unfinished = self._grammar is not None  # `_emit` ends the completion when a grammar finishes.
         if is_grammar_unfinished and finish_reason != "length":
             raise EngineError("cannot enforce the JSON schema: the model ended its response early")
         self._is_finished = True
@@ -461,13 +450,10 @@ class Completion:
         self._send({"finish_reason": finish_reason}, n_total_tokens)
 
     def _should_check_for_nan(self, finish_reason: str) -> bool:
-        """Whether the finished output suggests NaN logits, and an extra request can safely check for them."""
+        """Whether the finished output suggests NaN logits."""
         if finish_reason == "length":  # NaN logits may have begun anywhere, and repeat one token from there on.
             return self._n_equal_trailing_tokens >= 2
-        is_empty_or_all_same_token = self._n_equal_trailing_tokens == self._n_output_tokens
-        would_resend_same_prompt = self._n_output_tokens == 0
-        would_crash_server = would_resend_same_prompt and self._backend.aborts_on_repeat
-        return is_empty_or_all_same_token and not would_crash_server
+        return self._n_equal_trailing_tokens == self._n_output_tokens  # It is empty, or all one token.
 
     def _resample_character(self) -> None:
         """Generate and emit the next character again, after its token broke the grammar or lacked logprobs or text.
@@ -487,7 +473,6 @@ class Completion:
             if "error" in response:
                 self._finish_with_error(response)
                 return
-            self._tell_lease_prompt_is_cached()
             token = response["tokens"][0]
             is_eos = self._detect_eos_or_advance_grammar(token, response)
             if is_eos:
@@ -502,25 +487,25 @@ class Completion:
                 return
 
     def _sample_allowed_token(self) -> Chunk:
-        """Request one token without streaming. With a local grammar, logit biases rule out the tokens it forbids."""
+        """Request one token without streaming. With a grammar, logit biases rule out the tokens it forbids."""
         request = self._build_request(max_tokens=1)
-        if self._local_grammar is not None:
-            request["logit_bias"] = self._local_grammar.mask_biases(request)
-        response = self._backend.sample_token(request)
+        if self._grammar is not None:
+            request["logit_bias"] = self._grammar.mask_biases(request)
+        response = self._sample_token(request)
         self._n_requests += 1
         return response
 
     def _detect_eos_or_advance_grammar(self, token: int, response: Chunk) -> bool:
-        """Return whether a token from `_sample_allowed_token` is EOS. Any other token advances the local grammar.
+        """Return whether a token from `_sample_allowed_token` is EOS. Any other token advances the grammar.
 
         Raises EngineError if the grammar is incomplete but allows none of the model's tokens.
         """
-        if self._local_grammar is None:
+        if self._grammar is None:
             return bool(response["stop_type"] == "eos")
-        has_advanced = self._local_grammar.accept(token, text="", n_tokens=1)  # A single token needs no text.
+        has_advanced = self._grammar.accept(token, text="", n_tokens=1)  # A single token needs no text.
         if has_advanced:
             return False
-        grammar_may_end_here = self._local_grammar.is_accepting
+        grammar_may_end_here = self._grammar.is_accepting
         if not grammar_may_end_here:
             raise EngineError("cannot enforce the JSON schema: the model can produce no allowed token")
         return True  # Of the tokens that the grammar rejects, the sampler was allowed to pick only EOS.
@@ -543,7 +528,7 @@ class Completion:
 
     def _emit(self, text: str, token: int, logprobs: Sequence[Mapping[str, Any]]) -> None:
         self._is_finished = self._send({"text": text, "logprobs": {"content": logprobs}}, self._n_output_tokens, token)
-        if not self._is_finished and self._local_grammar is not None and self._local_grammar.is_finished:
+        if not self._is_finished and self._grammar is not None and self._grammar.is_finished:
             self._finish_with_stop()
 
     def _finish_with_stop(self) -> None:

@@ -1,8 +1,8 @@
 """The disk tier of `--save-prefixes`, which keeps *states*: copies of a llama.cpp slot's KV cache.
 
 An *anchor* is a state at which other conversations branch off. A *step* is the state after one request, which the
-conversation's next request replaces. Each state has two files: its data is in `state-<id>`, and its tokens are in a
-small *token file*, `anchor-<id>` or `step-<id>`. An entry is named after its token file.
+conversation's next request replaces. Each state has two files: its data is in `state-<id>`, and its tokens and the
+positions of its checkpoints are in a small *token file*, `anchor-<id>` or `step-<id>`, after which an entry is named.
 """
 
 import hashlib
@@ -15,7 +15,7 @@ from pathlib import Path
 from exo_cli.engine.inference.cache_files import CacheFiles
 from exo_cli.engine.inference.cache_salt import get_history_tag
 from exo_cli.engine.inference.llamacpp.slot_table import SavedState, StateKind, find_best_entry, match_prompt
-from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, RESTORE_SPEEDUP, PrefixEntry, common_prefix_length
+from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, RESTORE_SPEEDUP, PrefixEntry, shares_prefix
 from exo_cli.engine.system.filesystem.file_identity import identify_file
 
 _GROWTH_DIVISOR = 25
@@ -27,7 +27,7 @@ _ANCHOR, _STEP, _STATE = "anchor", "step", "state"
 def fingerprint_server(files: Sequence[Path], mode: Sequence[object]) -> str:
     """Hash what determines a state: the model's files, and the build and settings in `mode`."""
     identities = [(str(file.resolve()), *identify_file(file)[1:]) for file in files]
-    return hashlib.sha256(json.dumps(["llama.cpp, salted", identities, mode]).encode()).hexdigest()[:32]
+    return hashlib.sha256(json.dumps(["llama.cpp, with checkpoints", identities, mode]).encode()).hexdigest()[:32]
 
 
 class DiskStates:
@@ -40,8 +40,7 @@ class DiskStates:
         for name in files.list_names():
             is_token_file = name.startswith((_ANCHOR, _STEP))
             if is_token_file and (data := files.read(name)) is not None:
-                tokens = data.cast("q").tolist()
-                self._entries[name] = PrefixEntry(tokens, is_trimmable, checkpoints={}, prompt_length=len(tokens))
+                self._entries[name] = _unpack_entry(data, is_trimmable=is_trimmable)
 
     def load(self, prompt: Sequence[int], cached_tokens: int) -> SavedState | None:
         """Read the best state for a prompt, or return None if prefilling after `cached_tokens` is about as quick."""
@@ -63,8 +62,6 @@ class DiskStates:
 
         This also forgets the entries whose files the size limit has deleted.
         """
-        if kind is StateKind.INTERVAL:  # The periodic copies within a system prompt are kept only in RAM.
-            return False
         if not self._files.may_save(get_history_tag(tokens)):
             return False
         self._entries = {
@@ -101,7 +98,7 @@ class DiskStates:
     def _write(self, state: SavedState, earlier_anchors: Sequence[str]) -> None:
         """Write a state's two files, and mark the anchors that the state continues as recently used."""
         tokens = state.entry.tokens
-        packed_tokens = array("q", tokens).tobytes()
+        packed_tokens = _pack_entry(state.entry)
         label = _ANCHOR if state.kind is StateKind.ANCHOR else _STEP
         token_file = f"{label}-{len(tokens)}-{hashlib.sha256(packed_tokens).hexdigest()[:32]}"
         state_file = _state_file_name(token_file)
@@ -124,17 +121,25 @@ class DiskStates:
         self._files.flush(_MAX_WAIT_SECONDS)
 
     def _list_prefixes_shortest_first(self, tokens: list[int]) -> list[str]:
-        """Return the names of the entries that `tokens` begins with, shortest first."""
+        """Return the names of the entries whose prompts `tokens` begins with, shortest first."""
         names = [
-            name
-            for name, entry in self._entries.items()
-            if common_prefix_length(entry.tokens, tokens) == len(entry.tokens)
+            name for name, entry in self._entries.items() if shares_prefix(entry.tokens, tokens, entry.prompt_length)
         ]
         return sorted(names, key=lambda name: len(self._entries[name].tokens))
 
     def _delete(self, name: str) -> None:
         del self._entries[name]
         self._files.delete([name, _state_file_name(name)])
+
+
+def _pack_entry(entry: PrefixEntry) -> bytes:
+    return array("q", [entry.prompt_length, len(entry.checkpoints), *entry.checkpoints, *entry.tokens]).tobytes()
+
+
+def _unpack_entry(data: memoryview, *, is_trimmable: bool) -> PrefixEntry:
+    prompt_length, n_checkpoints, *numbers = data.cast("q").tolist()
+    checkpoints = dict.fromkeys(numbers[:n_checkpoints], 0)
+    return PrefixEntry(numbers[n_checkpoints:], is_trimmable, checkpoints, prompt_length)
 
 
 def _state_file_name(name: str) -> str:

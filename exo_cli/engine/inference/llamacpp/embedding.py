@@ -80,7 +80,7 @@ class LlamaCppEmbeddingEngine(LlamaCppEngine):
 
     def _forward(self, inputs: Sequence[TokenizedInput]) -> Array:
         """Return a row per input: its vector, or the logit of its relevance."""
-        slot_files = SlotFiles(self._server.client, self._server.folder, is_trimmable=True)
+        slot_files = SlotFiles(self._server.client, self._server.folder)
         for slot in range(self._plan.n_slots):  # Some builds reuse a causal model's last input, of whichever account.
             slot_files.erase(slot)
         if inputs[0].query is None:  # Only reranking has queries.

@@ -45,7 +45,7 @@ from exo_cli.engine.inference.llamacpp.prefill_gate import Prefill, PrefillGate
 from exo_cli.engine.inference.llamacpp.program import ServerProgram
 from exo_cli.engine.inference.llamacpp.request import Request
 from exo_cli.engine.inference.llamacpp.rpc.client import RpcClient, defer_to_rank, describe_transfer
-from exo_cli.engine.inference.llamacpp.rpc.engine import list_remote_gpus, require_enough_scratch, require_protection
+from exo_cli.engine.inference.llamacpp.rpc.engine import require_enough_scratch, require_protection
 from exo_cli.engine.inference.llamacpp.rpc.tunnel import Tunnel, open_tunnel
 from exo_cli.engine.inference.llamacpp.settings import ServerSettings, default_plan, limit_spinning, plan_settings
 from exo_cli.engine.inference.llamacpp.slots import SlotLease, SlotPool
@@ -137,8 +137,8 @@ class LlamaCppEngine:
             self._slots.set_spare_bytes(spare_bytes[0])
 
     def get_portable_cache(self) -> tuple[PortableCache, str]:
-        if self._backend is None or self._slots is None or not self._slots.chooses_slots:
-            raise EngineError("this llama-server cannot save a slot", "unsupported")
+        if self._backend is None or self._slots is None:
+            raise EngineError("no model is loaded", "not_ready")
         if not self._cache_format:
             self._cache_format = f"llama.cpp {', '.join(map(str, read_state_format(self._backend)))}"
         return self._slots, self._cache_format
@@ -157,14 +157,16 @@ class LlamaCppEngine:
 
     def prefill_history(self, params: ChatParams, answer: ChatMessage, cancelled: Cancelled) -> int:
         backend, slots = self._backend, self._slots
-        if backend is None or slots is None or not slots.chooses_slots or params.images:
+        if backend is None or slots is None or params.images:
             return 0  # The prompt cannot be sent in chunks.
         try:
             request = self._create_request(backend, "idle", append_reply(params, answer), cancelled)
             claim = request.create_claim(backend)
             if len(claim.tokens) >= self._context_tokens:
                 return 0
-            claim = replace(claim, boundaries=claim.boundaries[:2], old_prompt=self.tokenize_prompt(params))
+            # Many small chunks displace the checkpoints that a retry or an edit of the finished turn would need.
+            turn = self._create_request(backend, "idle", params, cancelled).create_claim(backend)
+            claim = replace(claim, boundaries=claim.boundaries[:2], kept_boundaries=turn.boundaries, is_idle=True)
             end = claim.boundaries[-1]
             payload = request.build_payload()
             payload["prompt_tokens"] = payload["prompt_tokens"][: end + 1]  # A stop needs a token after it.
@@ -214,7 +216,7 @@ class LlamaCppEngine:
         if settings.maps_file or lazy_bytes:  # `step` checks that nothing changes the files while they are mapped.
             self._mapped_files = MappedFiles(files, self._open_resources)
         listener_fds = [client.listener_fd for client in rpc_clients]
-        server = ServerProgram(program, listener_fds, list_remote_gpus(config.instance))
+        server = ServerProgram(program, listener_fds)
         self._backend = Backend(settings, metadata, server)
         self._backend.client.reads_in_bursts = config.shard.uses_cpu and config.threads >= usable_cpu_count()
 
@@ -326,13 +328,10 @@ class LlamaCppEngine:
         if params.tokenizer_query is not None:
             self._answer_tokenizer_query(backend, task_id, params)
             return
-        if params.cache_salt and not slots.chooses_slots:
-            reason = "beside an image projector or a draft model, this llama-server cannot keep accounts' caches apart"
-            raise EngineError(f"{reason}, so it serves only the owner: exo engine install", "unsupported")
         request = self._create_request(backend, task_id, params, cancelled)
         self._running[task_id] = request
         self._poll_seconds = _ADMISSION_POLL_SECONDS
-        prefill = _create_prefill(backend, slots, params, cancelled)
+        prefill = _create_prefill(backend, params, cancelled)
         thread_args = (backend, slots, task_id, request, prefill)
         threading.Thread(target=use_salt(params.cache_salt)(self._run_request), args=thread_args, daemon=True).start()
 
@@ -450,7 +449,7 @@ class LlamaCppEngine:
                 return
 
 
-def _create_prefill(backend: Backend, slots: SlotPool, params: ChatParams, cancelled: Cancelled) -> Prefill:
+def _create_prefill(backend: Backend, params: ChatParams, cancelled: Cancelled) -> Prefill:
     """Decide how a request's prefill gives other clients a turn. A benchmark's prefill is never interrupted.
 
     A prefill normally pauses by cancelling its server request, which takes effect only a few batches later. If batches
@@ -458,7 +457,7 @@ def _create_prefill(backend: Backend, slots: SlotPool, params: ChatParams, cance
     """
     settings = backend.settings
     prefill = Prefill(params.client_id, settings.logical_batch_tokens, cancelled, may_pause=not params.benchmark)
-    can_be_chunked = slots.allows_chunks and not params.benchmark and not params.images
+    can_be_chunked = not params.benchmark and not params.images
     prefill.is_chunked = can_be_chunked and settings.has_slow_batches
     prefill.is_pipelined = prefill.is_chunked and bool(settings.remote_layers)
     return prefill

@@ -1,4 +1,4 @@
-"""Enforce an llguidance grammar by rejection sampling, where the server has no llguidance or the grammar starts midway.
+"""Enforce an llguidance grammar by rejection sampling. The server has no llguidance, and cannot start one midway.
 
 The server generates freely while each token is checked here. At the first invalid one, the stream is cancelled, that
 position is sampled again with the grammar's mask as logit biases, and generation continues from the KV cache. llama.cpp

@@ -12,8 +12,7 @@ from exo_cli.engine.inference import Cancelled, EngineError
 from exo_cli.engine.inference.llamacpp.process import ServerProcess, build_environment, describe_exit_code, exit_signal
 from exo_cli.engine.inference.llamacpp.settings import ServerSettings, server_arguments
 from exo_cli.engine.inference.llamacpp.socket_folder import SocketFolder
-from exo_cli.engine.system.software.llama_server import PINNED_RELEASE, build_command, read_version
-from exo_cli.engine.system.software.llama_version import LlamaVersion
+from exo_cli.engine.system.software.llama_server import PINNED_RELEASE, build_command
 
 _LAUNCH_ATTEMPTS = 5
 _HELP_TIMEOUT_SECONDS = 120
@@ -22,11 +21,10 @@ _HELP_TIMEOUT_SECONDS = 120
 class ServerProgram:
     """A `llama-server` program. `process` is its last launch, which may still be loading."""
 
-    def __init__(self, path: Path, pass_fds: Sequence[int] = (), remote_gpus: Sequence[str] = ()) -> None:
-        """The server inherits the descriptors `pass_fds`. `remote_gpus` are those of other ranks, such as `CUDA0`."""
+    def __init__(self, path: Path, pass_fds: Sequence[int] = ()) -> None:
+        """The server inherits the descriptors `pass_fds`."""
         self._path = path
         self._pass_fds = pass_fds
-        self._remote_gpus = remote_gpus
         self.process: ServerProcess | None = None
 
     def launch(
@@ -59,7 +57,7 @@ class ServerProgram:
         environment = build_environment()
         if settings.first_device:
             environment["MTMD_BACKEND_DEVICE"] = settings.first_device
-        if disables_kv_rows(read_version(self._path), settings, self._remote_gpus):
+        if not settings.uses_kv_rows:
             environment["LLAMA_KV_ROWS_DISABLE"] = "1"
         config_home = Path(environment.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"))  # noqa: PTH111
         if (config_home / "llama.cpp" / "config.ini").exists():
@@ -89,22 +87,6 @@ class ServerProgram:
             code = "load_failed" if result.returncode == -signal.SIGKILL else "no_backend"
             raise EngineError(f"cannot run {self._path}: {reason}", code, signal=exit_signal(result.returncode))
         return result.stdout
-
-
-def disables_kv_rows(version: LlamaVersion, settings: ServerSettings, remote_gpus: Sequence[str]) -> bool:
-    """Return whether attention must mask the whole KV cache, instead of reading each sequence's own rows.
-
-    To read rows, Metal reserves a copy of a layer's whole cache for each slot. And with rows, a recent server shares
-    prompts among its slots, whatever their cache salts. It has no other switch for that which works with every model.
-    """
-    if settings.gpu_layers is None:  # The server picks the GPUs only on a Mac.
-        return True
-    if any(name.startswith("MTL") for name in (*settings.gpu_layers, *remote_gpus)):
-        return True
-    has_concurrent_completions = settings.plan.n_slots > 1 and settings.pooling is None
-    if has_concurrent_completions and version.may_share_prompts:
-        return True
-    return bool(remote_gpus) and version.may_send_unsupported_kv_rows
 
 
 def check_arguments(program: Path, arguments: list[str], help_text: str) -> None:

@@ -4,7 +4,6 @@ Chat templates, output parsing and stop strings are handled here, not by the ser
 to the reported usage, which excludes the EOS token.
 """
 
-import json
 import math
 import time
 from collections import deque
@@ -19,8 +18,7 @@ from exo_cli.engine.core.chunks import (
     TokenLogprob,
     Usage,
 )
-from exo_cli.engine.core.lib.schema_refs import max_ref_depth
-from exo_cli.engine.core.limits import LONG_PROMPT_CHARACTERS, MAX_DEPTH, MIN_SAMPLING_VALUE
+from exo_cli.engine.core.limits import LONG_PROMPT_CHARACTERS, MIN_SAMPLING_VALUE
 from exo_cli.engine.core.prompt_checksums import checksum_prompt
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatParams
@@ -46,7 +44,7 @@ from exo_cli.engine.inference.llamacpp.backend import (
     parse_token_id,
 )
 from exo_cli.engine.inference.llamacpp.images import IMAGE_MARKER, ZERO_WIDTH_SPACE, extract_images
-from exo_cli.engine.inference.llamacpp.slot_table import SlotClaim
+from exo_cli.engine.inference.llamacpp.slot_claim import SlotClaim
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.inference.panics import convert_panics
 from exo_cli.engine.inference.text.call_ban import ban_call_marker
@@ -57,7 +55,6 @@ from exo_cli.engine.inference.text.output_parser import ParsedOutput, annotate_l
 from exo_cli.engine.inference.text.partial_response import attach_tokens, is_visible, merge_replayed, resolve_seed
 from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.structured_output import (
-    Choice,
     Constraint,
     Grammar,
     Step,
@@ -298,15 +295,19 @@ class Request:
         self._prompt_token_ids = tokens
         self._n_prompt_tokens = len(tokens)
         self._parser.reserve_answer(self._context_tokens - len(tokens), self._sampling.max_tokens)
-        save_positions = find_turn_boundaries(params, self._prompt_text, self._metadata, encode_suffix, len(tokens))
-        ends_with_user_message = not params.raw and params.messages[-1].role == "user"
-        last_batch_start = len(tokens) - backend.settings.plan.batch_tokens
-        if params.raw and last_batch_start > 0:
-            # A raw prompt has no turns. Its end is the most likely part to change, so save the cache one batch earlier.
-            save_positions.insert(0, last_batch_start)
-        uses_cache = params.benchmark in {None, "cached"}
-        key = salt_tokens(tokens, self.cache_salt, params.history_tag)
-        return SlotClaim(key, self.reserved_tokens, save_positions, ends_with_user_message, uses_cache)
+        boundaries = find_turn_boundaries(params, self._prompt_text, self._metadata, encode_suffix, len(tokens))
+        # A long turn that the template will rewrite needs a copy. Taken a little sooner, that serves an edit too.
+        is_rewritten = len(boundaries.continuations) > 1
+        return SlotClaim(
+            salt_tokens(tokens, self.cache_salt, params.history_tag),
+            self.reserved_tokens,
+            boundaries.positions,
+            boundaries.positions if is_rewritten else boundaries.continuations,
+            starts_turn=not params.raw and params.messages[-1].role == "user",
+            uses_cache=params.benchmark in {None, "cached"},
+            has_images=bool(self._images),
+            cache_salt=self.cache_salt,
+        )
 
     @convert_panics()
     def build_payload(self) -> Payload:
@@ -356,8 +357,6 @@ class Request:
             payload["grammar"] = to_llamacpp_grammar(self._server_constraint, self._metadata.special_token_ids)
             if isinstance(self._server_constraint, Step):
                 payload["grammar_prefix"] = self._parser.step_text
-            elif _needs_large_stack(self._server_constraint):
-                payload["grammar_prefix"] = ""  # exo enforces every grammar that has a prefix itself.
         if _needs_penalty_biases(sampling):
             payload |= {name: getattr(sampling, name) for name in PENALTIES}
         elif sampling.presence_penalty:
@@ -628,12 +627,6 @@ def _reject_huge_prompt(prompt: Sequence[int | str], context_tokens: int, max_to
     if characters > max(LONG_PROMPT_CHARACTERS, context_tokens * max_token_characters):
         reason = f"the prompt has {characters} characters; the context length is {context_tokens} tokens"
         raise EngineError(reason, "context_overflow")
-
-
-def _needs_large_stack(constraint: Choice | str) -> bool:
-    """Whether compiling a schema may overflow a thread of the server, which has 512 KiB on macOS."""
-    schema = constraint if isinstance(constraint, str) else constraint.schema
-    return schema is not None and max_ref_depth(json.loads(schema)) > MAX_DEPTH
 
 
 def _validate_schemas(params: ChatParams) -> None:

@@ -42,7 +42,6 @@ class ServerSettings:
         pooling: Set for an embedding or reranking model.
         rpc_endpoints: The RPC servers of the other ranks, as `host:port`.
         remote_layers: The layer count of each of their devices. These layers follow those of `gpu_layers`.
-        has_checkpoints: Whether the model is known to have sliding windows or recurrent states.
         has_lazy_table: Whether a lookup table must stay on disk, because no RAM is reserved for it.
         is_looped: Whether layers run several times. Prefill must then not copy weights from RAM to a GPU, because
             llama.cpp would keep all the copies until their last pass.
@@ -62,7 +61,6 @@ class ServerSettings:
     remote_layers: tuple[int, ...] = ()
     draft_head: DraftHead | None = None
     pooling: Pooling | None = None
-    has_checkpoints: bool = False
     has_lazy_table: bool = False
     is_looped: bool = False
     expert_cpu_percent: int | None = None
@@ -141,11 +139,15 @@ class ServerSettings:
         return self.is_cpu_only and self.plan.batch_tokens > SPLIT_CPU_BATCH_TOKENS
 
     @property
-    def n_server_checkpoints(self) -> int:
-        """The server's checkpoints per slot. If exo saves states itself, one is enough to undo a rejected token."""
-        if self.has_checkpoints and self.plan.prompt_cache_bytes:
-            return min(1, self.plan.n_checkpoints)
-        return self.plan.n_checkpoints
+    def uses_kv_rows(self) -> bool:
+        """Whether attention reads each sequence's own rows of the KV cache, instead of masking all the others.
+
+        To read rows, Metal reserves a copy of a layer's whole cache for each slot. Another rank may have Metal too, and
+        builds before b12931 give wrong text if its GPU cannot read rows.
+        """
+        if self.gpu_layers is None or self.remote_layers:  # The server picks the GPUs only on a Mac.
+            return False
+        return not any(name.startswith("MTL") for name in self.gpu_layers)
 
     @property
     def tensor_override(self) -> str | None:
@@ -241,7 +243,6 @@ def plan_settings(
         remote_layers=remote_layer_counts,
         draft_head=find_draft_head(instance.model_card, instance.effective_draft),
         pooling=layout.pooling if layout else None,
-        has_checkpoints=layout is not None and not layout.is_trimmable,
         has_lazy_table=layout is not None and layout.lazy_bytes > 0,
         is_looped=layout is not None and layout.is_looped,
         expert_cpu_percent=instance.expert_cpu_percent if plan.expert_cache_bytes else None,
@@ -300,7 +301,8 @@ def server_arguments(settings: ServerSettings) -> list[str]:
         "--cache-type-k": settings.cache_type,
         "--cache-type-v": settings.cache_type,
         "--cache-ram": 0,  # exo's own prefix cache replaces the server's.
-        "--ctx-checkpoints": settings.n_server_checkpoints,
+        "--ctx-checkpoints": plan.n_checkpoints,
+        "--checkpoint-min-step": 0,  # Thinning would drop the checkpoint at a long turn's start.
         "--override-tensor": settings.tensor_override,
         "--moe-cache-mib": (plan.expert_cache_bytes // _MIB) or None,
         "--moe-cache-cpu-share": settings.expert_cpu_percent / 100 if settings.expert_cpu_percent else None,

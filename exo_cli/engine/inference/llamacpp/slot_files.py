@@ -22,10 +22,9 @@ class SlotFileError(Exception):
 class SlotFiles:
     """Each file is private, and exists only during its copy. One thread at a time may call the methods."""
 
-    def __init__(self, client: ServerClient, folder: SocketFolder, *, is_trimmable: bool) -> None:
+    def __init__(self, client: ServerClient, folder: SocketFolder) -> None:
         self._client = client
         self._folder = folder
-        self._is_trimmable = is_trimmable
 
     def save(self, slot: int, size_bytes: int) -> tuple[bytes, int]:
         """Return a slot's state, of about `size_bytes`, and its length in tokens. Raises SlotFileError."""
@@ -38,12 +37,6 @@ class SlotFiles:
 
     def restore(self, slot: int, data: bytes | memoryview) -> None:
         """Replace a slot's state. Raises SlotFileError."""
-        if not self._is_trimmable:
-            # If a model's cache cannot be trimmed, the server keeps checkpoints of the slot in order to rewind it.
-            # Builds such as b9222 keep those checkpoints through a restore, and could later rewind to the previous
-            # conversation. To drop the checkpoints, run a dummy one-token prompt that bypasses the cache.
-            dummy_request = {"prompt": [0], "n_predict": 1, "cache_prompt": False, "response_fields": ["stop"]}
-            self._client.call("/completion", {"id_slot": slot, **dummy_request})
         with self._create_file(len(data)) as file:
             file.write_bytes(data)
             self._call(slot, "restore")

@@ -1,36 +1,41 @@
-"""Lease a server's slots to requests, and carry out the saves and restores that the `SlotTable` decides.
-
-A slot holds one sequence in llama-server's KV cache. A saved state is a copy of a slot in RAM, from which a later
-prompt can reuse a prefix. A cache is trimmable if it can be cut back to any prefix (full attention).
-
-A `SlotClaim` is a request's prompt and KV cache reservation. Its `stops` are the positions at which its prefill pauses
-so that the slot can be saved. The `StateKind` says what a state is for: `STEP` for the conversation's next request,
-`ANCHOR` for other prompts that branch off there, and `INTERVAL` for prompts that share only part of a system prompt.
-"""
+"""Lease a server's slots to requests, and carry out the saves and restores that the `SlotTable` decides."""
 
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import replace
 
 from exo_cli.engine.inference import Cancelled
 from exo_cli.engine.inference.fallbacks import log_note
+from exo_cli.engine.inference.llamacpp.checkpoints import rewind_checkpoints
 from exo_cli.engine.inference.llamacpp.disk_states import DiskStates
+from exo_cli.engine.inference.llamacpp.slot_claim import SlotClaim
 from exo_cli.engine.inference.llamacpp.slot_files import SlotFileError, SlotFiles
-from exo_cli.engine.inference.llamacpp.slot_table import PREFILL_UNFINISHED, SavedState, SlotClaim, SlotTable, StateKind
+from exo_cli.engine.inference.llamacpp.slot_table import (
+    CacheShape,
+    SavedState,
+    ServerRequest,
+    SlotTable,
+    StateKind,
+    match_prompt,
+)
 from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, ExportedPrefix, PrefixEntry, PrefixOffer
 
 _POLL_SECONDS = 0.05
-_SLOW_PREFILL_TOKENS_PER_SECOND = 200
+_PERSIST_DELAY_SECONDS = 2.0
+"""How long the server must be idle before its slots are copied to disk. Most of an agent's steps follow sooner."""
+_CLOSE_SECONDS = 5.0
+_UNKNOWN_TOKEN = -1
 
 
 class SlotPool:
     """Hands out a server's slots, and saves and restores their contents. Thread-safe.
 
     `files` copies a slot to and from RAM, through the server's slot files. `disk` also keeps those copies on disk.
-    Without `files`, the pool only divides the KV cache, and the server chooses slots by itself.
     """
 
-    def __init__(self, table: SlotTable, files: SlotFiles | None, disk: DiskStates | None = None) -> None:
+    def __init__(self, table: SlotTable, files: SlotFiles, disk: DiskStates | None = None) -> None:
         self._table = table
         self._files = files
         self._disk = disk
@@ -39,21 +44,12 @@ class SlotPool:
         self._arriving: set[SlotClaim] = set()  # These wait only for the lock.
         self._following: set[SlotClaim] = set()  # These wait for a prefix that another request is prefilling.
         self._claims_in_line: list[SlotClaim] = []
-        self._awaiting_empty_cache: set[SlotClaim] = set()
+        self._persist_timer: threading.Timer | None = None
         self._unconfirmed_restores: dict[SlotClaim, SavedState] = {}  # Kept until the server reports its reuse.
 
     @property
-    def chooses_slots(self) -> bool:
-        return self._files is not None
-
-    @property
-    def allows_chunks(self) -> bool:
-        """Whether a prompt can be prefilled in chunks, by sending ever longer prefixes of it."""
-        # If the server chose the slot, a short first chunk could make it discard a longer prefix cached in that slot.
-        if not self.chooses_slots:
-            return False
-        # Some servers abort if a chunk happens to equal the tokens that the slot already holds.
-        return not self._table.shape.aborts_on_repeat
+    def shape(self) -> CacheShape:
+        return self._table.shape
 
     @property
     def saved_bytes(self) -> int:
@@ -61,8 +57,6 @@ class SlotPool:
 
     def set_spare_bytes(self, spare_bytes: int) -> None:
         """Let the saved states use `spare_bytes` of RAM beyond their reservation, and evict those that exceed it."""
-        if self._files is None:  # This pool saves no states.
-            return
         self._table.limit_bytes = self._reserved_bytes + spare_bytes
         # Do not wait for a thread that holds the lock to save or restore a slot. That thread evicts when it is done.
         has_lock = self._condition.acquire(timeout=_POLL_SECONDS)
@@ -73,32 +67,32 @@ class SlotPool:
     def acquire(self, claim: SlotClaim, cancelled: Cancelled, *, is_resuming: bool = False) -> int | None:
         """Wait for a free slot, load the best cached prefix of the prompt into it, and return it. None if cancelled.
 
-        `is_resuming` marks a response that gave up its slot midway. It goes first, and saves no states during prefill.
+        `is_resuming` marks a response that gave up its slot midway. It goes first, and its prefill makes no stops.
         An idle prefill also gets None if it is not worthwhile, or would evict another conversation.
         """
         self._arriving.add(claim)
         with self._condition:
             if not self._wait_for_turn(claim, cancelled, is_resuming=is_resuming):
                 return None
-            if not claim.old_prompt:
+            if not claim.is_idle:
                 self._load_from_disk(claim)
             elif not self._table.prepare_idle_prefill(claim):
                 return None
             assignment = self._table.assign(claim)
             if is_resuming:
-                claim.stops.clear()  # Without stops, the prefill never pauses to save a state.
+                claim.is_prefilling = False
+                claim.stops.clear()
+                claim.copies.clear()
             try:
                 self._save_and_erase(assignment.save, assignment.erase)
                 if assignment.restore is not None:
-                    self._restore(claim, assignment.slot, assignment.restore, cancelled)
+                    self._restore(claim, assignment.slot, assignment.restore)
             except BaseException:
                 claim.position = 0  # The slot's content is now unknown, so leave no prefix for reuse.
                 self.release(assignment.slot)
                 raise
             self._table.evict()  # A state loaded from disk may have put the saved states over their RAM limit.
-            claim.takes_stops = not is_resuming and claim.uses_cache and not claim.old_prompt
             self._wait_for_arrivals()
-            claim.takes_stops = False
             return assignment.slot
 
     def extend(self, claim: SlotClaim, reserved_tokens: int) -> bool:
@@ -119,44 +113,55 @@ class SlotPool:
         Stop counting the slot's previous tokens against the KV cache. Discard a restored state that was not reused.
         """
         claim.inherited_tokens = 0  # The server has now dropped the previous tokens that the prompt does not share.
+        if claim.is_launching_alone:
+            with self._condition:
+                claim.is_launching_alone = False
+                self._condition.notify_all()
         restored_state = self._unconfirmed_restores.pop(claim, None)
-        expected_tokens = claim.position
-        # Some builds report a successful restore and then reuse nothing. Recomputing a few tokens is normal, however.
-        tolerance_tokens = MIN_PREFIX_TOKENS
-        if restored_state and cached_tokens < expected_tokens - tolerance_tokens:
+        if restored_state is None:
+            return
+        expected_tokens = match_prompt(restored_state.entry, claim.tokens[: claim.request_end])
+        if cached_tokens < expected_tokens - MIN_PREFIX_TOKENS:  # Recomputing a few tokens is normal.
             with self._condition:
                 self._discard(restored_state, f"llama.cpp reused {cached_tokens} of {expected_tokens} tokens")
 
-    def find_stop(self, claim: SlotClaim) -> int | None:
-        """Return the next position at which the prefill must pause to save its slot, or None if there is none."""
-        # This test needs no lock, because other threads never remove a stop, and add a first one only in `acquire`.
-        if not claim.stops:
-            return None
+    @contextmanager
+    def open_request(self, claim: SlotClaim, slot: int, max_end: int) -> Iterator[ServerRequest]:
+        """Make any copy of the slot that is due, and yield the request that the caller must then run on the server."""
         with self._condition:
-            return min(claim.stops)
+            self._copy_if_due(claim, slot)
+            while any(other.is_launching_alone for other in self._table.list_other_accounts(claim)):
+                self._condition.wait(_POLL_SECONDS)
+            request = self._table.plan_request(claim, max_end)
+        try:
+            yield request
+        finally:
+            claim.request_end = 0
+            claim.is_launching_alone = False
 
-    def reach_stop(self, claim: SlotClaim, slot: int, position: int) -> None:
-        """Handle a prefill that has paused at `position`: save its slot if needed, and wake the waiting requests."""
+    def end_prefill(self, claim: SlotClaim) -> bool:
+        """Let a claim's output begin, unless other requests wait for a copy of its slot. Return whether it may."""
         with self._condition:
-            kind = claim.stops.pop(position)
-            tokens = claim.tokens[:position]
-            claim.position = position
-            is_trimmable = self._table.shape.is_trimmable
-            should_save = (
-                kind is StateKind.ANCHOR  # Other prompts branch off here.
-                or not is_trimmable  # The cache cannot be cut back to this position later.
-                or position in claim.awaited  # Another request waits for this prefix.
-                or (self._disk is not None and self._disk.is_due(tokens, kind))
-            )
-            if should_save and (not claim.old_prompt or self._table.has_spare_ram(position)):
-                self._save(slot, PrefixEntry(tokens, is_trimmable, checkpoints={}, prompt_length=position), kind)
-            # `refresh` moves this prompt's states to the end of the eviction order. An interval state does not deserve
-            # that protection, because it is only a guess at where another prompt will diverge.
-            if kind is not StateKind.INTERVAL:
-                self._table.refresh(claim)
-            self._arriving |= self._following
-            self._condition.notify_all()
-            self._wait_for_arrivals()
+            claim.is_prefilling = False
+            claim.position = claim.request_end
+            return not claim.copies
+
+    def _copy_if_due(self, claim: SlotClaim, slot: int) -> None:
+        reached = {position for position in claim.copies if position <= claim.position}
+        if not reached and not self._table.is_losing_boundary(claim):
+            return
+        claim.copies -= reached
+        entry = claim.describe_slot(is_trimmable=self.shape.is_trimmable)
+        kind = StateKind.ANCHOR if claim.position == claim.system_end else StateKind.STEP
+        if claim.is_idle and not self._table.has_spare_ram(entry):
+            return
+        self._save(slot, entry, kind)
+        if self._table.is_losing_boundary(claim):  # The copy was not kept, and another would fare no better.
+            claim.kept_boundaries = ()
+        self._table.refresh(claim)
+        self._arriving |= self._following
+        self._condition.notify_all()
+        self._wait_for_arrivals()
 
     def release(self, slot: int) -> None:
         with self._condition:
@@ -164,6 +169,26 @@ class SlotPool:
             self._table.release(slot)
             self._table.evict()
             self._condition.notify_all()
+            if self._disk is not None:
+                self._schedule_persist(_PERSIST_DELAY_SECONDS)
+
+    def _schedule_persist(self, delay_seconds: float) -> threading.Timer:
+        if self._persist_timer is not None:
+            self._persist_timer.cancel()
+        timer = self._persist_timer = threading.Timer(delay_seconds, self._persist_idle_slots)
+        timer.daemon = True
+        timer.start()
+        return timer
+
+    def _persist_idle_slots(self) -> None:
+        """Copy the idle conversations that are due to disk, unless that would delay a request."""
+        assert self._disk is not None, "only a pool with a disk tier schedules this"
+        with self._condition, suppress(ConnectionError):  # The engine reports a lost server.
+            for slot, entry in self._table.idle.items():
+                if self._table.running or self._arriving or self._claims_in_line:
+                    return
+                if self._disk.is_due(entry.tokens, StateKind.STEP):
+                    self._save(slot, entry)
 
     def export_prefixes(self, prompt: list[int] | None) -> Iterator[ExportedPrefix]:
         """See `PortableCache`, as for the next three methods. An idle slot is saved first."""
@@ -180,7 +205,8 @@ class SlotPool:
                     tokens=state.entry.tokens,
                     prompt_length=state.entry.prompt_length,
                     size_bytes=len(state.data),
-                    is_anchor=state.kind is not StateKind.STEP,
+                    checkpoints=tuple(state.entry.checkpoints),
+                    is_anchor=state.kind is StateKind.ANCHOR,
                 )
                 self._table.exporting.append(state)
                 try:
@@ -205,11 +231,14 @@ class SlotPool:
         with self._condition:
             self._table.importing_bytes = 0
             if parts:
-                entry = PrefixEntry(offer.tokens, self._table.shape.is_trimmable, {}, offer.prompt_length)
+                checkpoints = dict.fromkeys(offer.checkpoints, 0)
+                entry = PrefixEntry(offer.tokens, self.shape.is_trimmable, checkpoints, offer.prompt_length)
                 self._keep(SavedState(entry, parts.pop(), StateKind.ANCHOR if offer.is_anchor else StateKind.STEP))
 
     def close(self) -> None:
+        """Finish the copies to disk, for which the server must still run. One that hangs is not waited for."""
         if self._disk is not None:
+            self._schedule_persist(0).join(_CLOSE_SECONDS)
             self._disk.close()
 
     def _wait_for_turn(self, claim: SlotClaim, cancelled: Cancelled, *, is_resuming: bool) -> bool:
@@ -255,30 +284,22 @@ class SlotPool:
         for slot, entry in save.items():
             self._save(slot, entry)
         for slot in erase:
-            self._erase(slot)
-
-    def _erase(self, slot: int) -> None:
-        if self._files is not None:
             self._files.erase(slot)
 
     def _save(self, slot: int, entry: PrefixEntry, kind: StateKind = StateKind.STEP) -> SavedState | None:
-        """Save a slot, whose tokens `entry` lists, in RAM and on any disk tier. Drop a failed or unusable copy."""
-        assert self._files is not None, "without files, the table has no room for states"
-        estimated_bytes = self._table.shape.count_bytes(len(entry.tokens))
+        """Save a slot, whose tokens `entry` lists, in RAM and on any disk tier. Drop a failed or empty copy."""
+        estimated_bytes = self._table.count_bytes(entry)
         self._table.evict(estimated_bytes)  # Make room before the copy.
         try:
             data, n_copied = self._files.save(slot, estimated_bytes)
         except SlotFileError as error:
             log_note("a prefix was not kept", str(error))
             return None
-        # After a cancellation, the server may have processed more tokens than `entry` lists.
-        has_untrimmable_excess = n_copied > len(entry.tokens) and not entry.is_trimmable
-        if n_copied < MIN_PREFIX_TOKENS or has_untrimmable_excess:
+        if n_copied < MIN_PREFIX_TOKENS:
             return None
-        tokens = entry.tokens[:n_copied]
-        prompt_length = min(entry.prompt_length, n_copied)
-        copied_entry = PrefixEntry(tokens, entry.is_trimmable, checkpoints={}, prompt_length=prompt_length)
-        state = SavedState(copied_entry, data, kind)
+        # After a cancellation, the server may have processed more tokens than `entry` lists.
+        tokens = entry.tokens[:n_copied] + [_UNKNOWN_TOKEN] * (n_copied - len(entry.tokens))
+        state = SavedState(replace(entry, tokens=tokens, prompt_length=min(entry.prompt_length, n_copied)), data, kind)
         self._keep(state)
         return state
 
@@ -288,48 +309,18 @@ class SlotPool:
         if self._disk is not None:
             self._disk.store(state)
 
-    def _restore(self, claim: SlotClaim, slot: int, state: SavedState, cancelled: Cancelled) -> None:
-        """Load a state into `slot`, waiting to empty all other slots if needed. On failure, prefill from position 0."""
-        error = self._try_restore(slot, state)
-        are_other_slots_used = bool(self._table.idle) or len(self._table.running) > 1
-        if error is not None and are_other_slots_used:
-            # The state may fit only into an empty KV cache, because older llama.cpp builds also save the tokens that
-            # have left a sliding window. So let the other requests finish, clear their slots, and try again.
-            if not self._wait_until_alone(claim, cancelled):
-                claim.position = 0
-                return
-            to_save, to_erase = self._table.clear_idle_slots(is_forced=True)
-            self._save_and_erase(to_save, to_erase)
-            error = self._try_restore(slot, state)
-        if error is None:
-            self._unconfirmed_restores[claim] = state
-        else:
-            self._discard(state, error)
-            claim.position = 0
-
-    def _try_restore(self, slot: int, state: SavedState) -> str | None:
-        """Load a state into a slot. Return None, or the cause of a failure, which leaves the slot empty."""
-        assert self._files is not None, "without files, the table has no states"
+    def _restore(self, claim: SlotClaim, slot: int, state: SavedState) -> None:
+        """Load a state into `slot`. On failure, the claim prefills from position 0."""
         try:
             self._files.restore(slot, state.data)
         except SlotFileError as error:
-            self._erase(slot)
-            return str(error)
-        return None
-
-    def _wait_until_alone(self, claim: SlotClaim, cancelled: Cancelled) -> bool:
-        """Wait until all other running requests have finished or wait here too. False means cancelled or timed out."""
-        # Wait about as long as it would take to prefill the prefix instead.
-        deadline = time.monotonic() + claim.position / _SLOW_PREFILL_TOKENS_PER_SECOND
-        self._awaiting_empty_cache.add(claim)
-        try:
-            while not self._awaiting_empty_cache.issuperset(self._table.running.values()):
-                if cancelled() or time.monotonic() > deadline:
-                    return False
-                self._condition.wait(_POLL_SECONDS)
-            return True
-        finally:
-            self._awaiting_empty_cache.remove(claim)
+            self._files.erase(slot)
+            self._discard(state, str(error))
+            claim.position = 0
+            claim.checkpoints = []
+        else:
+            self._unconfirmed_restores[claim] = state
+            claim.has_exact_position = claim.position == len(state.entry.tokens)
 
     def _discard(self, state: SavedState, cause: str) -> None:
         log_note("a saved prefix was dropped", cause)
@@ -356,7 +347,7 @@ class SlotLease:
     @property
     def request_fields(self) -> dict[str, int | None]:
         """What a request to the server needs in order to run in this slot."""
-        return {"id_slot": self._slot} if self._pool.chooses_slots else {}
+        return {"id_slot": self._slot}
 
     def reserve(self, tokens: list[int], reserved_tokens: int) -> bool:
         """Hold a slot for the prompt `tokens`, with a KV cache of size `reserved_tokens`. False means cancelled."""
@@ -365,7 +356,7 @@ class SlotLease:
             self._acquire_slot(tokens, reserved_tokens, is_resuming=False)
             self.queue_seconds = time.perf_counter() - start
         elif self._pool.extend(self.claim, reserved_tokens):
-            self.claim.tokens = tokens
+            self._replace_tokens(tokens)
         else:  # The KV cache has no room to grow. Give the slot back so that other requests can finish, and wait.
             self.close()
             self._acquire_slot(tokens, reserved_tokens, is_resuming=True)
@@ -373,25 +364,56 @@ class SlotLease:
 
     def _acquire_slot(self, tokens: list[int], reserved_tokens: int, *, is_resuming: bool) -> None:
         """Start a new claim for the prompt `tokens`, and wait for its slot. `_slot` stays None if cancelled."""
-        old = self.claim
-        self.claim = SlotClaim(tokens, reserved_tokens, old.boundaries, old.starts_turn, old.uses_cache, old.old_prompt)
+        self.claim = self.claim.restart(tokens, reserved_tokens)
         self._slot = self._pool.acquire(self.claim, self._cancelled, is_resuming=is_resuming)
+
+    def _replace_tokens(self, tokens: list[int]) -> None:
+        """Continue the response with another completion's tokens, which may differ from the slot's near their end."""
+        claim = self.claim
+        if tokens is not claim.tokens:
+            position = match_prompt(claim.describe_slot(is_trimmable=self._pool.shape.is_trimmable), tokens)
+            claim.has_exact_position &= position == claim.position
+            claim.position = position
+            claim.tokens = tokens
+
+    def open_request(self, max_end: int) -> AbstractContextManager[ServerRequest]:
+        """See `SlotPool.open_request`."""
+        assert self._slot is not None, "only a claim with a slot sends requests"
+        return self._pool.open_request(self.claim, self._slot, max_end)
 
     def record_progress(self, cached_tokens: int, processed_tokens: int) -> None:
         """Record that the server's prefill has reused `cached_tokens` and has reached position `processed_tokens`."""
-        self._pool.confirm(self.claim, cached_tokens)  # Discards a restored state that the server failed to reuse.
-        self.claim.position = processed_tokens
-        self.claim.sent_tokens = PREFILL_UNFINISHED
-        is_first_report = self.cached_tokens is None
-        if is_first_report:  # Later reports may count this request's own prefill as a cache hit.
+        claim, shape = self.claim, self._pool.shape
+        if processed_tokens == cached_tokens:  # The request has begun.
+            claim.checkpoints = rewind_checkpoints(claim.checkpoints, cached_tokens)
+        elif not shape.is_trimmable:
+            batch = claim.position, processed_tokens
+            claim.checkpoints = shape.checkpoint_rules.apply_batch(claim.checkpoints, *batch, claim.request_end)
+        self._pool.confirm(claim, cached_tokens)
+        claim.position = processed_tokens
+        claim.has_exact_position = False
+        if self.cached_tokens is None:  # Later reports may count this request's own prefill as a cache hit.
             self.cached_tokens = cached_tokens
 
-    def find_stop(self) -> int | None:
-        return self._pool.find_stop(self.claim)
+    def record_prefill(self, cached_tokens: int) -> None:
+        """Like `record_progress`, for all batches of a request that was not streamed."""
+        end = self.claim.request_end
+        batch_starts = self._pool.shape.checkpoint_rules.predict(cached_tokens, end)
+        for position in sorted({cached_tokens, *batch_starts, end}):
+            self.record_progress(cached_tokens, position)
 
-    def reach_stop(self, position: int) -> None:
-        assert self._slot is not None, "only a request with a slot has stops"
-        self._pool.reach_stop(self.claim, self._slot, position)
+    def record_output(self) -> None:
+        """Record that the server has sent the claim's last token, which it has yet to put in the slot."""
+        self.claim.position = len(self.claim.tokens) - 1
+
+    def record_end(self, n_tokens: int) -> None:
+        """Record that a request has ended by itself, and left `n_tokens` in the slot."""
+        self.claim.position = min(n_tokens, len(self.claim.tokens))
+        self.claim.has_exact_position = n_tokens == self.claim.position
+
+    def end_prefill(self) -> bool:
+        """See `SlotPool.end_prefill`."""
+        return not self.claim.is_prefilling or self._pool.end_prefill(self.claim)
 
     def close(self) -> None:
         """Give the slot back. Idempotent."""

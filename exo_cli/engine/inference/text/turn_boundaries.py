@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, count_system_messages
 from exo_cli.engine.core.tools import Tool, ToolCall
@@ -17,17 +18,26 @@ _CONTEXT_CHARS = 80
 _Messages = tuple[ChatMessage, ...]
 
 
+class TurnBoundaries(NamedTuple):
+    """Ascending token positions at which later prompts are likely to diverge from a prompt.
+
+    Attributes:
+        positions: The end of the system prompt and tools, the start of the latest user message (a rewind replaces it),
+            and the `continuations`.
+        continuations: The end of the part that survives another user turn (templates drop earlier reasoning), and the
+            end of the last message, where a user may interrupt.
+    """
+
+    positions: list[int]
+    continuations: list[int]
+
+
 def find_turn_boundaries(
     params: ChatParams, prompt: str, formats: ModelFormats, encode: Callable[[str], Sequence[int]], n_tokens: int
-) -> list[int]:
-    """Return up to four ascending token positions at which later prompts are likely to diverge from `prompt`.
-
-    They are the end of the system prompt and tools, the start of the latest user message (a rewind replaces it), the
-    end of the part that survives another user turn (templates drop earlier reasoning), and the end of the last
-    message, where a user may interrupt. Each leaves at least one of `n_tokens` after it.
-    """
+) -> TurnBoundaries:
+    """Return the boundaries of a rendered prompt. Each leaves at least one of its `n_tokens` after it."""
     if params.raw:
-        return [n_tokens - 1]
+        return TurnBoundaries([n_tokens - 1], [n_tokens - 1])
     render = partial(_render, formats)
 
     def find_tail(text: str, request: ChatParams, later_messages: Sequence[ChatMessage]) -> str:
@@ -69,9 +79,14 @@ def find_turn_boundaries(
     next_step_tail = find_tail_after(lambda messages: (*messages, *next_step))
     next_turn_tail = find_tail_after(lambda messages: (*messages, _ASSISTANT, _USER))
     # One checkpoint before the assistant's header also serves the prompts that diverge inside it.
-    tails += [max(tail, interrupted_tail, key=len) for tail in (next_step_tail, next_turn_tail)]
-    # The token before a boundary may merge with different text after it.
-    return sorted({n_tokens - len(encode(tail)) - 1 for tail in tails})
+    continuation_tails = [max(tail, interrupted_tail, key=len) for tail in (next_step_tail, next_turn_tail)]
+
+    def locate(tails: Sequence[str]) -> set[int]:
+        # The token before a boundary may merge with different text after it.
+        return {n_tokens - len(encode(tail)) - 1 for tail in tails}
+
+    continuations = locate(continuation_tails)
+    return TurnBoundaries(sorted(locate(tails) | continuations), sorted(continuations))
 
 
 def is_rewritten_by_reply(params: ChatParams, answer: ChatMessage, formats: ModelFormats) -> bool:

@@ -1,7 +1,6 @@
 """What a llama.cpp program's `--version` says, and what follows from that."""
 
 import re
-import sys
 from dataclasses import dataclass
 
 from exo_cli.engine.core.topology import UNKNOWN_BUILD
@@ -11,10 +10,8 @@ _OLDEST_MAJOR_VERSION = 1
 """That build's. It dates a program that reports no build number."""
 _MIN_BUILD_NUMBER = 1000
 """The number counts a clone's commits, so a shallow clone reports a small one, and a source archive 0."""
-_FIRST_BUILD_WITH_CHECKED_KV_ROWS = 12931  # llama.cpp's PR 32532
 _FIRST_BUILD_WITH_FRESH_SCRATCH_SIZES = 12971  # PR 33611
 _FIRST_BUILD_WITH_EXPERT_CACHE_IN_GRAPH = 13435
-_FIRST_BUILD_WITH_SHARED_PROMPTS = 13445  # PR 32358
 _VERSION = re.compile(
     r"version: (?:(?P<major>\d{1,9})\.\S+ \(build )?(?P<number>\d{1,9})(?:, commit | \()(?P<commit>\w{1,7})", re.ASCII
 )
@@ -49,22 +46,9 @@ class LlamaVersion:
         return self.is_at_least(_FIRST_BUILD_WITH_EXPERT_CACHE_IN_GRAPH)
 
     @property
-    def may_send_unsupported_kv_rows(self) -> bool:
-        """Whether it may have a remote GPU attend over lists of cache rows, without asking whether that can.
-
-        Vulkan then ignores the lists and reads the cells of other conversations. CUDA before Turing aborts.
-        """
-        return not self.is_at_least(_FIRST_BUILD_WITH_CHECKED_KV_ROWS)
-
-    @property
     def may_overrun_scratch(self) -> bool:
         """Whether it may reuse the scratch size of a remote GPU's attention for a longer context."""
         return not self.is_at_least(_FIRST_BUILD_WITH_FRESH_SCRATCH_SIZES)
-
-    @property
-    def may_share_prompts(self) -> bool:
-        """Whether it may let a request reuse the prompt of another that is running."""
-        return (self.number or sys.maxsize) >= _FIRST_BUILD_WITH_SHARED_PROMPTS
 
 
 def parse_version(version_text: str) -> LlamaVersion:

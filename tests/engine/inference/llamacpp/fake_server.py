@@ -1,18 +1,20 @@
 """A llama.cpp server in memory, whose slots follow the real one's rules for reuse, checkpoints and slot files."""
 
 import json
+import os
 from types import SimpleNamespace
 
+from exo_cli.engine.inference.llamacpp.checkpoints import CheckpointRules
 from exo_cli.engine.inference.llamacpp.completion import Completion
 from exo_cli.engine.inference.llamacpp.prefill_gate import Prefill, PrefillGate
-from exo_cli.engine.inference.llamacpp.slot_table import CacheShape, SlotClaim, SlotTable
+from exo_cli.engine.inference.llamacpp.slot_claim import SlotClaim
+from exo_cli.engine.inference.llamacpp.slot_table import CacheShape, SlotTable
 from exo_cli.engine.inference.llamacpp.slots import SlotLease, SlotPool
 
 
 class FakeBackend:
     """The part of a `Backend` that a `Completion` uses, with a token per byte. Subclasses implement `stream`."""
 
-    enforces_grammars = aborts_on_repeat = False
     logprob = -1.0
 
     def __init__(self, context_tokens):
@@ -28,11 +30,13 @@ class FakeBackend:
         return tokens
 
     def sample_token(self, _payload):
-        return {"completion_probabilities": [{"logprob": self.logprob}]}
+        return {"completion_probabilities": [{"logprob": self.logprob}], "timings": {"cache_n": 0}}
 
     def complete(self, payload, on_chunk, prefill=None, then=()):
         """Run a completion in a pool of its own, and `then` those of more payloads in the same slot."""
-        shape = CacheShape(1, self.settings.context_tokens, True, lambda n_tokens: n_tokens, 1)
+        shape = CacheShape(
+            1, self.settings.context_tokens, True, lambda n_tokens, _: n_tokens, 1, CheckpointRules(0, 1)
+        )
         prefill = prefill or Prefill(None, 1, lambda: False)
         lease = SlotLease(SlotPool(SlotTable(shape, 0), None), SlotClaim([], 0), prefill.cancelled)
         for each in (payload, *then):
@@ -56,50 +60,58 @@ def make_choice(text, n_tokens, token=-1, reason=None):
 class FakeSlots:
     """The server's slots, and the `client` of a `SlotFiles`.
 
-    A slot's `state` is what was really computed, and its `tokens` what the server believes. As in b9222, a slot keeps
-    its checkpoint through an erase and a restore.
+    A slot's `state` is what was really computed, and its `tokens` what the server believes. Its `checkpoints` are
+    earlier states. `copies` lists the length of each slot that was saved or restored.
     """
 
-    def __init__(self, n_slots, cache_tokens, folder, *, is_trimmable):
-        self.slots = [SimpleNamespace(tokens=[], state=[], checkpoint=[]) for _ in range(n_slots)]
-        self._cache_tokens, self._folder, self._is_trimmable = cache_tokens, folder, is_trimmable
+    def __init__(self, shape, folder):
+        self.slots = [SimpleNamespace(tokens=[], state=[], checkpoints=[]) for _ in range(shape.n_slots)]
+        self.copies = []
+        self._shape, self._folder = shape, folder
 
     def prefill(self, slot_id, prompt, *, uses_cache=True):
-        """Return how many tokens were reused."""
+        """Return the positions that the server reports, the first of which is the number of reused tokens."""
         slot = self.slots[slot_id]
-        shared = next(
-            (i for i, (a, b) in enumerate(zip(slot.tokens, prompt, strict=False)) if a != b), len(slot.tokens)
-        )
-        cached = min(shared, len(prompt) - 1) if uses_cache else 0
-        if self._is_trimmable or cached == len(slot.tokens):
-            state = slot.state[:cached]
+        shared = len(os.path.commonprefix([slot.tokens, prompt]))  # noqa: RUF071  # tokens, not paths
+        limit = min(shared, len(prompt) - 1) if uses_cache else 0
+        slot.checkpoints = [state for state in slot.checkpoints if len(state) <= limit]
+        if self._shape.is_trimmable or limit == len(slot.tokens):
+            slot.state = slot.state[:limit]
         else:
-            state = slot.checkpoint if len(slot.checkpoint) <= cached else []
-        slot.tokens, slot.state = list(prompt), state + prompt[len(state) :]
-        if len(slot.checkpoint) > len(state):
-            slot.checkpoint = []
-        if len(prompt) - len(state) > 20:  # The server leaves a gap between checkpoints.
-            slot.checkpoint = slot.state[:-4]
+            slot.state = slot.checkpoints[-1] if slot.checkpoints else []
+        positions = [len(slot.state)]
+        capacity, batch_tokens = self._shape.checkpoint_rules
+        while (start := positions[-1]) < len(prompt):
+            breaks = (start + batch_tokens, len(prompt) - batch_tokens, len(prompt) - 4, len(prompt))
+            end = min(position for position in breaks if position > start)
+            if start and len(prompt) < end + batch_tokens and not self._shape.is_trimmable:
+                kept = slot.checkpoints[max(0, len(slot.checkpoints) + 1 - capacity) :]
+                slot.checkpoints = [*(state for state in kept if len(state) != start), slot.state]
+            slot.state = slot.state + prompt[start:end]
+            positions.append(end)
+        slot.tokens = list(prompt)
         self._check_room()
-        return len(state)
+        return positions
 
     def decode(self, slot_id, token):
-        self.slots[slot_id].tokens.append(token)
-        self.slots[slot_id].state.append(token)
+        slot = self.slots[slot_id]
+        slot.tokens, slot.state = [*slot.tokens, token], [*slot.state, token]
         self._check_room()
 
     def call(self, route, body):
-        if route == "/completion":
-            self.prefill(body["id_slot"], body["prompt"], uses_cache=body["cache_prompt"])
-            return {}
         slot_id, _, action = route.removeprefix("/slots/").partition("?action=")
         slot, file = self.slots[int(slot_id)], self._folder / body["filename"]
         if action == "save":
-            size = file.write_text(json.dumps([slot.tokens, slot.state], separators=(",", ":")))
+            lengths = [len(state) for state in slot.checkpoints]
+            size = file.write_text(json.dumps([slot.tokens, slot.state, lengths], separators=(",", ":")))
+            self.copies.append(len(slot.tokens))
             return {"n_saved": len(slot.tokens), "n_written": size}
-        slot.tokens, slot.state = json.loads(file.read_text()) if action == "restore" else ([], [])
+        slot.tokens, slot.state, lengths = json.loads(file.read_text()) if action == "restore" else ([], [], [])
+        slot.checkpoints = [slot.state[:length] for length in lengths]
+        if action == "restore":
+            self.copies.append(len(slot.tokens))
         self._check_room()
         return {}
 
     def _check_room(self):
-        assert sum(len(slot.tokens) for slot in self.slots) <= self._cache_tokens, "the KV cache overflowed"
+        assert sum(len(slot.tokens) for slot in self.slots) <= self._shape.cache_tokens, "the KV cache overflowed"

@@ -77,42 +77,6 @@ def test_the_servers_presence_penalty_gets_a_window_that_doubles_with_the_output
     assert {(payload["presence_penalty"], payload["logit_bias"]) for payload in payloads} == {(1.5, ((97, 1.0),))}
 
 
-class AbortsOnRepeat(FixedText):
-    """Notices a cancellation at once, so that its slot lacks the last token that it has sent."""
-
-    aborts_on_repeat = True
-    slot_length = 0
-
-    def stream(self, payload, on_chunk):
-        length = len(payload["prompt"])
-        assert length != self.slot_length or payload.get("cache_prompt") is False, "build 9222 aborts"
-
-        def record(chunk):
-            if "timings" in chunk:
-                self.slot_length = length + chunk["timings"]["predicted_n"] - 1
-            return on_chunk(chunk)
-
-        super().stream(payload, record)
-
-
-@pytest.mark.parametrize(
-    ("stop_at", "kept", "uses_cache"), [("b", "a", True), ("b", "ab", True), ("e", "abcd", True), ("", "abcde", False)]
-)
-def test_server_that_would_abort_is_not_sent_the_output_that_its_slot_holds(stop_at, kept, uses_cache):
-    """A response continues in a new completion, as it does after a tool call goes wrong or ends early."""
-    server, texts = AbortsOnRepeat("abcde"), []
-
-    def on_chunk(chunk):
-        if "choices" in chunk and len(server.payloads) == 1:
-            texts.append(chunk["choices"][0]["text"])
-        return "choices" in chunk and (len(server.payloads) > 1 or texts[-1] == stop_at)
-
-    first, second = ({"prompt": [PROMPT + text], "seed": 1, "n_predict": -1} for text in ("", kept))
-    server.complete(first, on_chunk, then=[second])
-    assert texts[-1] == stop_at
-    assert server.payloads[1].get("cache_prompt", True) is uses_cache
-
-
 def test_steps_stop_at_limits_and_on_cancel():
     assert run("abcdef", 3, **PENALTIES)[1:] == ([("a", 1), ("b", 2), ("c", 3), ("", 3)], "length")
     assert run("ab\u00e9", 3, **PENALTIES)[1:] == ([("a", 1), ("b", 2), ("", 3)], "length")

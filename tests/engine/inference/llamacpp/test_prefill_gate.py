@@ -5,7 +5,6 @@ from contextlib import ExitStack
 import pytest
 
 from exo_cli.engine.inference.llamacpp.prefill_gate import Prefill, PrefillGate
-from exo_cli.engine.inference.llamacpp.slots import SlotLease
 from tests.engine.inference.llamacpp.fake_server import FakeBackend, make_choice, make_progress
 
 A, B = ("a", "1"), ("b", "1")
@@ -140,10 +139,7 @@ def test_split_gets_the_rest_of_its_prompt_once_it_is_alone():
     assert server.sizes == [120, PROMPT_TOKENS - 120]
 
 
-@pytest.mark.parametrize("save_position", [None, PROMPT_TOKENS - 1])
-def test_split_returns_to_chunks_when_another_client_arrives(save_position, monkeypatch):
-    stops = iter([save_position])
-    monkeypatch.setattr(SlotLease, "find_stop", lambda _: next(stops, None))
+def test_split_returns_to_chunks_when_another_client_arrives():
     server = ChunkServer()
     with ExitStack() as stack:
 

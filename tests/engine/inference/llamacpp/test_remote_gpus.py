@@ -1,6 +1,5 @@
 """How rank 0 protects a split from the faults of its build, whichever release has placed it."""
 
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -8,10 +7,8 @@ import pytest
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.topology import LlamaRpcFacts
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.llamacpp.program import disables_kv_rows
-from exo_cli.engine.inference.llamacpp.rpc.engine import list_remote_gpus, require_enough_scratch
+from exo_cli.engine.inference.llamacpp.rpc.engine import require_enough_scratch
 from exo_cli.engine.inference.llamacpp.settings import plan_settings
-from exo_cli.engine.system.software.llama_version import LlamaVersion
 from tests.support.builders import make_state
 from tests.support.fake_llama_rpc import write_dated_program
 from tests.support.machines import make_card_device, make_machine, plan_real_model
@@ -31,24 +28,12 @@ def place(*gpu_names, **options):
 
 
 @pytest.mark.parametrize(
-    ("build", "gpu_names", "n_slots", "is_disabled"),
-    [
-        (12651, (None, "Vulkan0"), 1, True),
-        (12651, ("CUDA0", "CUDA0"), 4, True),
-        (12651, ("CUDA0", None), 4, False),
-        (13177, (None, "Vulkan0"), 4, False),
-        (13520, (None, "Vulkan0"), 1, False),
-        (13520, ("CUDA0",), 1, False),
-        (13520, ("CUDA0",), 4, True),  # The slots would share prompts across accounts.
-        (13520, ("MTL0",), 1, True),
-        (13520, ("CUDA0", "MTL0"), 1, True),
-    ],
+    ("gpu_names", "uses_kv_rows"),
+    [((None,), True), (("CUDA0",), True), (("MTL0",), False), ((None, "Vulkan0"), False), (("CUDA0", "MTL0"), False)],
 )
-def test_kv_rows(build, gpu_names, n_slots, is_disabled):
+def test_kv_rows(gpu_names, uses_kv_rows):
     instance = place(*gpu_names)
-    settings = plan_settings(instance, instance.shards[0], Path("m"))
-    settings = replace(settings, plan=settings.plan.model_copy(update={"n_slots": n_slots}))
-    assert disables_kv_rows(LlamaVersion(build), settings, list_remote_gpus(instance)) == is_disabled
+    assert plan_settings(instance, instance.shards[0], Path("m")).uses_kv_rows == uses_kv_rows
 
 
 @pytest.mark.parametrize(("remote_gpu", "kv_bits"), [("MTL0", None), ("CUDA0", 8)])

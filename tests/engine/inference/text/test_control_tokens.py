@@ -135,7 +135,7 @@ def test_turn_boundaries_account_for_escaped_text(tokenizers):
         n_tokens = len(encode_request(tokenizer, *messages))
         params = ChatParams(messages=messages)
         prompt = prepare_prompt("t", params, tokenizer)[0].content
-        boundaries.append(find_turn_boundaries(params, prompt, tokenizer, tokenizer.encode, n_tokens)[0])
+        boundaries.append(find_turn_boundaries(params, prompt, tokenizer, tokenizer.encode, n_tokens).positions[0])
     assert boundaries[0] == boundaries[1]
 
 

@@ -46,7 +46,7 @@ def load_formats(folder, template):
 def test_boundaries_of_a_turn_with_tool_steps(tmp_path):
     formats = load_formats(tmp_path, DROPS_REASONING_AT_AN_ANSWER)
     prompt = prepare_prompt("t", REQUEST, formats)[0].content
-    boundaries = find_turn_boundaries(REQUEST, prompt, formats, list, len(prompt))
+    boundaries = find_turn_boundaries(REQUEST, prompt, formats, list, len(prompt)).positions
     assert [prompt[position + 1 :][:6] for position in boundaries] == ["First ", "Second", "(I mus", "|[assi"]
 
 
@@ -61,7 +61,7 @@ def test_last_boundary_survives_an_interruption(tmp_path, template, n_messages):
 
     prompt = render(*messages)
     request = REQUEST.model_copy(update={"messages": messages})
-    kept = prompt[: find_turn_boundaries(request, prompt, formats, list, len(prompt))[-1] + 1]
+    kept = prompt[: find_turn_boundaries(request, prompt, formats, list, len(prompt)).positions[-1] + 1]
     assert last.content in kept[-40:]
     assert render(*messages, ChatMessage(role="user", content="Stop.")).startswith(kept)
     if last.role == "user":

@@ -24,21 +24,10 @@ def test_name_and_age(text, name, is_too_old):
 
 
 @pytest.mark.parametrize(
-    ("number", "has_rows_fault", "has_scratch_fault", "caches_in_graph", "shares_prompts"),
-    [
-        (1, True, True, False, True),
-        (12930, True, True, False, False),
-        (12931, False, True, False, False),
-        (12970, False, True, False, False),
-        (12971, False, False, False, False),
-        (13434, False, False, False, False),
-        (13435, False, False, True, False),
-        (13445, False, False, True, True),
-    ],
+    ("number", "has_scratch_fault", "caches_in_graph"),
+    [(1, True, False), (12970, True, False), (12971, False, False), (13434, False, False), (13435, False, True)],
 )
-def test_faults_and_features(number, has_rows_fault, has_scratch_fault, caches_in_graph, shares_prompts):
+def test_faults_and_features(number, has_scratch_fault, caches_in_graph):
     version = parse_version(f"version: 1.1.0 (build {number}, commit f5e6915)")
-    assert version.may_send_unsupported_kv_rows == has_rows_fault
     assert version.may_overrun_scratch == has_scratch_fault
     assert version.caches_experts_in_graph == caches_in_graph
-    assert version.may_share_prompts == shares_prompts

@@ -34,7 +34,7 @@ from exo_cli.engine.inference.mlx.spec_decode.rollback import BatchRunner
 from exo_cli.engine.inference.mlx.spec_decode.speculation import Drafter, SpeculationConfig
 from exo_cli.engine.inference.mlx.vision.prompt import PromptImages
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
-from exo_cli.engine.inference.text.turn_boundaries import append_reply, find_turn_boundaries
+from exo_cli.engine.inference.text.turn_boundaries import TurnBoundaries, append_reply, find_turn_boundaries
 
 if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
@@ -232,12 +232,12 @@ class Scheduler:
         """Tokenize a request and propose its checkpoints. Raises EngineError if the request is invalid."""
         request, find_boundaries = self._tokenize_request(task_id, params, cancelled)
         if self._uses_checkpoints and not params.count_only:
-            self._cache_manager.checkpoint_positions[request] = find_boundaries()
+            self._cache_manager.checkpoint_positions[request] = find_boundaries().positions
         return request
 
     def _tokenize_request(
         self, task_id: str, params: ChatParams, cancelled: Cancelled
-    ) -> tuple[Request, Callable[[], list[int]]]:
+    ) -> tuple[Request, Callable[[], TurnBoundaries]]:
         """Return a request, and a function that finds its turn boundaries."""
         tokenizer = self._tokenizer
         images = None
@@ -258,7 +258,7 @@ class Scheduler:
         params = params.model_copy(update={"count_only": True})  # Nothing is sampled.
         old_prompt = self.create_request("idle", params, cancelled).tokens
         request, find_boundaries = self._tokenize_request("idle", append_reply(params, answer), cancelled)
-        end = find_boundaries()[:2][-1]
+        end = find_boundaries().positions[:2][-1]
         if len(request.tokens) >= self._config.context_tokens or cancelled():
             return 0
         dense_tokens = _GPU_IDLE_CHUNK_TOKENS if self._config.on_gpu else _CPU_IDLE_CHUNK_TOKENS
