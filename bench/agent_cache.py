@@ -37,7 +37,7 @@ from tests.e2e.cluster import Home, filter_alive, wait_until
 from tests.engine.inference.llamacpp.random_gguf import write_cache_model
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS, require_llama_source, require_llamacpp_env
 from tests.engine.inference.smollm import gguf_file
-from tests.engine.runner.child_harness import RunnerProcess
+from tests.engine.runner.child_harness import RunnerProcess, plan_llamacpp
 from tests.models.model_cache import read_llama_cpp_version, run_reference
 from tests.support.agent_traffic import invent_text
 from tests.support.prerequisites import install
@@ -269,12 +269,13 @@ def count_plain_prefilled(program: Path, model: Path, traffic: Sequence[tuple[li
 def measure_prefill(label: str, folder: Path, template: str, agent: str, engine: str) -> Iterator[Measurement]:
     model = write_model(folder, template)
     card, headers = read_gguf(model, "tiny")
+    fields = {"layers": card.n_layers, "context": SESSION_CONTEXT, "model_card": card}
     if engine != "mlx":
-        card = with_gguf_layout(card, headers)
+        fields |= plan_llamacpp(with_gguf_layout(card, headers), SESSION_CONTEXT)
     session = invent_session(agent, list_words())
     with RunnerProcess(cache=folder / "cache", env=BACKEND_ENVS.get(engine, dict)(), forks=False) as runner:
         name = "mlx" if engine == "mlx" else "llamacpp"
-        runner.make_ready(name, model=model, layers=card.n_layers, context=SESSION_CONTEXT, model_card=card)
+        runner.make_ready(name, model=model, **fields)
         runner.send(LimitCache(spare_bytes=(SPARE_BYTES,)))
         counts = replay_session(Replayer(runner, template), session)
     n_new = counts.new.total()

@@ -2,7 +2,7 @@
 
 The model has two narrow random layers, so one CPU thread runs it at a large GPU's pace, and whatever surrounds the
 engine shows. It has Qwen's vocabulary of 151,936 tokens and Qwen3-Coder's template. The conversation has 20 tools and
-a call per 500 tokens. Each turn adds a call and a short result.
+a call per 500 tokens. Each turn adds a call and a short result. With --hybrid, the first layer is recurrent.
 """
 
 import argparse
@@ -33,6 +33,7 @@ from exo_cli.engine.core.models.gguf_header import parse_gguf_metadata
 from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
 from exo_cli.engine.system.home.cluster_files import write_secret
 from tests.e2e.cluster import filter_by_argument
+from tests.engine.inference.llamacpp.random_gguf import CACHE_KINDS
 from tests.models.nodes import Node
 from tests.support.gguf_files import write_gguf
 
@@ -74,9 +75,9 @@ class Timing(NamedTuple):
     cached_tokens: float
 
 
-def write_model(n_merges: int | None = None) -> Path:
+def write_model(n_merges: int | None = None, *, is_hybrid: bool = False) -> Path:
     """Return the model's file, which is written only once. `n_merges` shortens the vocabulary."""
-    file = MODELS_DIR.resolve() / f"agent-turns{n_merges or ''}.gguf"
+    file = MODELS_DIR.resolve() / f"agent-turns{n_merges or ''}{'-hybrid' * is_hybrid}.gguf"
     if file.exists():
         return file
     script = Path(__file__).parent.parent / "tools" / "llama-server" / "build.py"
@@ -93,18 +94,23 @@ def write_model(n_merges: int | None = None) -> Path:
                 metadata[key] = value[: dropped.start] + value[dropped.stop :]
         metadata["tokenizer.ggml.merges"] = metadata["tokenizer.ggml.merges"][:n_merges]
     metadata["tokenizer.chat_template"] = (source / "templates" / "Qwen3-Coder.jinja").read_text()
-    metadata |= {
-        "qwen3.block_count": LAYERS,
-        "qwen3.context_length": 1 << 18,
-        "qwen3.embedding_length": WIDTH,
-        "qwen3.feed_forward_length": WIDTH,
-        "qwen3.attention.head_count": 1,
-        "qwen3.attention.head_count_kv": 1,
-        "qwen3.attention.key_length": HEAD_WIDTH,
-        "qwen3.attention.value_length": HEAD_WIDTH,
-        "qwen3.attention.layer_norm_rms_epsilon": 1e-6,
-        "qwen3.rope.freq_base": 1e6,
+    keys = {
+        "block_count": LAYERS,
+        "context_length": 1 << 18,
+        "embedding_length": WIDTH,
+        "feed_forward_length": WIDTH,
+        "attention.head_count": 1,
+        "attention.head_count_kv": 1,
+        "attention.key_length": HEAD_WIDTH,
+        "attention.value_length": HEAD_WIDTH,
+        "attention.layer_norm_rms_epsilon": 1e-6,
+        "rope.freq_base": 1e6,
     }
+    architecture = "qwen3"
+    if is_hybrid:
+        architecture, _, _, recurrent_keys = CACHE_KINDS["recurrent"]
+        keys |= recurrent_keys
+    metadata |= {f"{architecture}.{key}": value for key, value in keys.items()}
     rng = np.random.default_rng(0)
 
     def create_matrix(n_rows: int, step: float = 0.002) -> tuple[np.ndarray, GGMLQuantizationType]:
@@ -123,10 +129,25 @@ def write_model(n_merges: int | None = None) -> Path:
         block |= {f"attn_{name}": create_matrix(HEAD_WIDTH) for name in "qkv"}
         block |= {f"ffn_{name}": create_matrix(WIDTH) for name in ("gate", "up", "down")}
         block["attn_output"] = rng.normal(0, 0.02, (WIDTH, HEAD_WIDTH)).astype(np.float32)
+        if is_hybrid:
+            block["post_attention_norm"] = block.pop("ffn_norm")
+            block["attn_q"] = create_matrix(2 * HEAD_WIDTH)  # It has a gate too.
         tensors |= {f"blk.{layer}.{name}": tensor for name, tensor in block.items()}
     file.parent.mkdir(parents=True, exist_ok=True)
     weights = {f"{name}.weight": tensor for name, tensor in tensors.items()}
-    return write_gguf(file.with_suffix(".partial"), "qwen3", metadata, weights).rename(file)
+    if is_hybrid:
+        for name in ("q", "k", "v", "q_norm", "k_norm"):
+            del weights[f"blk.0.attn_{name}.weight"]
+        rows = {"attn_qkv": 3 * HEAD_WIDTH, "attn_gate": HEAD_WIDTH, "ssm_alpha": 2, "ssm_beta": 2}
+        weights |= {f"blk.0.{name}.weight": create_matrix(n_rows) for name, n_rows in rows.items()}
+        weights |= {
+            "blk.0.ssm_out.weight": weights.pop("blk.0.attn_output.weight"),
+            "blk.0.ssm_conv1d.weight": rng.normal(0, 0.5, (3 * HEAD_WIDTH, 4)).astype(np.float32),
+            "blk.0.ssm_norm.weight": norm[: HEAD_WIDTH // 2],
+            "blk.0.ssm_a": -0.1 * norm[:2],
+            "blk.0.ssm_dt.bias": norm[:2],
+        }
+    return write_gguf(file.with_suffix(".partial"), architecture, metadata, weights).rename(file)
 
 
 def read_results(n_tokens: int) -> list[str]:
@@ -248,8 +269,9 @@ def run(
     routes: Sequence[str] = tuple(ROUTES),
     nodes: Sequence[str] = NODES,
     rounds: int = ROUNDS,
+    hybrid: bool = False,
 ) -> Iterator[Measurement]:
-    program, file = build_llamacpp("llama-server"), write_model()
+    program, file = build_llamacpp("llama-server"), write_model(is_hybrid=hybrid)
     context = max(tokens) + SPARE_TOKENS
     with ExitStack() as stack:
         server = stack.enter_context(llama_server(program, file, "--ctx-size", context, "--threads", 1, "--jinja"))
@@ -273,6 +295,7 @@ def main() -> None:
     parser.add_argument("--routes", nargs="+", choices=ROUTES, default=tuple(ROUTES))
     parser.add_argument("--nodes", nargs="+", choices=NODES, default=NODES, help="ask the model's node, or another")
     parser.add_argument("--rounds", type=int, choices=range(1, 100), default=ROUNDS, metavar="N")
+    parser.add_argument("--hybrid", action="store_true", help="make the model's first layer recurrent")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the nodes too, which are daemons.
     for row in run(**vars(parser.parse_args())):
         print(f"{row.what:48} {row.value:10,.2f} {row.unit:6} {row.verdict}", flush=True)

@@ -25,15 +25,27 @@ from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 from bench.random_models import EMBEDDING_GAIN, RECIPES, STEP, create_mlx_weights, random_blocks
 from exo_cli.engine.system.filesystem.files import create_once
 from tests.e2e.llama_nodes import write_ascii_model
-from tests.engine.inference.llamacpp.random_gguf import BYTE_TOKENS, TEMPLATE, VOCAB
+from tests.engine.inference.llamacpp.random_gguf import BYTE_TOKENS
 from tests.support.checkpoints import write_checkpoint
 from tests.support.real_width_ggufs import write_sparse_gguf
 
 GGUF_MODELS = {"dense": "qwen3-8b", "mixture": "qwen4-35b-a3b"}
 _SMALL_SHAPES = {"dense": {}, "mixture": {"layers": 4, "intermediate": 128, "experts": 64}}
 _QWEN3_8B = {"num_hidden_layers": 36, "hidden_size": 4096, "intermediate_size": 12288, "vocab_size": 151_936}
-_SMALL_QWEN3 = {"num_hidden_layers": 2, "hidden_size": 128, "intermediate_size": 128, "vocab_size": len(VOCAB)}
-_END, _SPACE = "<|end|>", BYTE_TOKENS[ord(" ")]
+_SMALL_QWEN3 = {"num_hidden_layers": 2, "hidden_size": 128, "intermediate_size": 128, "vocab_size": 512}
+_SPACE, _END = BYTE_TOKENS[ord(" ")], "<|im_end|>"
+_ROLES, _CONTROL_TOKENS = ("System", "User", "Assistant", "Tool"), ("<|im_start|>", _END)
+_MARKERS = (*_ROLES, *_CONTROL_TOKENS)
+_TEMPLATE = (
+    "{% for m in messages %}<|im_start|>{{ m.role | capitalize }}\n"
+    "{% if loop.first and tools %}<tools>{{ tools | tojson }}</tools>\n{% endif %}"
+    "{{ ' ' + (m.content or '') | trim }}"
+    "{% for call in m.tool_calls or [] %}\n<tool_call>\n"
+    '{"name": "{{ call.function.name }}", "arguments": {{ call.function.arguments | tojson }}}'
+    "\n</tool_call>{% endfor %}<|im_end|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|im_start|>Assistant\n{% endif %}"
+)
+"""ChatML, with a token for each role. Like Qwen4's, it renders an answer as it was generated."""
 _HEAD_GAIN = 1.3
 """Gives a peaked distribution, as real models have."""
 _LAZY_TABLE = "per_layer_token_embd.weight"
@@ -47,19 +59,19 @@ def _spell_words() -> Iterator[str]:
 
 @cache
 def _list_tokens(vocab_size: int) -> list[str]:
-    """Return the bytes, the words in order of length, and the end token. A word merges a shorter one and a letter."""
-    words = islice(_spell_words(), vocab_size - len(BYTE_TOKENS) - 1)
-    return [*BYTE_TOKENS, *(_SPACE + word for word in words), _END]
+    """Return the bytes, the words in order of length, and the markers. A word merges a shorter one and a letter."""
+    words = islice(_spell_words(), vocab_size - len(BYTE_TOKENS) - len(_MARKERS))
+    return [*BYTE_TOKENS, *(_SPACE + word for word in words), *_MARKERS]
 
 
 def _list_merges(tokens: Sequence[str]) -> list[tuple[str, str]]:
-    return [(word[:-1], word[-1]) for word in tokens[len(BYTE_TOKENS) : -1]]
+    return [(word[:-1], word[-1]) for word in tokens[len(BYTE_TOKENS) : -len(_MARKERS)]]
 
 
 def list_words(is_small: bool) -> list[str]:
     """Return texts that are one token in every model of this size."""
     vocab_size = (_SMALL_QWEN3 if is_small else _QWEN3_8B)["vocab_size"]
-    return [word.replace(_SPACE, " ") for word in _list_tokens(vocab_size)[len(BYTE_TOKENS) : -1]]
+    return [word.replace(_SPACE, " ") for word in _list_tokens(vocab_size)[len(BYTE_TOKENS) : -len(_MARKERS)]]
 
 
 def write_gguf_model(folder: Path, kind: str, *, is_small: bool) -> Path:
@@ -67,17 +79,17 @@ def write_gguf_model(folder: Path, kind: str, *, is_small: bool) -> Path:
 
     def write(target: Path) -> None:
         if is_small:
-            template = write_ascii_model(folder / "template.gguf", **_SMALL_SHAPES[kind])
+            template = write_ascii_model(folder / "template.gguf", context=4096, **_SMALL_SHAPES[kind])
         else:
             template = write_sparse_gguf(folder, GGUF_MODELS[kind])
-        _write_like(gguf.GGUFReader(template), target)
+        _write_like(gguf.GGUFReader(template), target, _SMALL_QWEN3["vocab_size"] if is_small else None)
         template.unlink()
 
     folder.mkdir(parents=True, exist_ok=True)
     return create_once(folder / f"{'small' if is_small else 'full'}-{kind}.gguf", write)
 
 
-def _write_like(template: gguf.GGUFReader, target: Path) -> None:
+def _write_like(template: gguf.GGUFReader, target: Path, vocab_size: int | None) -> None:
     """Write a file with the template's metadata and tensor types, our vocabulary and random weights."""
     architecture = template.fields["general.architecture"].contents()
     mtp_field = template.fields.get(f"{architecture}.nextn_predict_layers")
@@ -93,10 +105,15 @@ def _write_like(template: gguf.GGUFReader, target: Path) -> None:
     mtp_prefixes = tuple(f"blk.{layer}." for layer in range(n_layers, n_blocks))
     tensors = [tensor for tensor in template.tensors if not tensor.name.startswith(mtp_prefixes)]
     shapes = {tensor.name: tuple(map(int, reversed(tensor.shape))) for tensor in tensors}
+    sizes = {tensor.name: tensor.n_bytes for tensor in tensors}
+    if vocab_size:
+        for name in ("token_embd.weight", "output.weight"):
+            n_rows, width = shapes[name]
+            shapes[name], sizes[name] = (vocab_size, width), sizes[name] // n_rows * vocab_size
     _add_tokenizer(writer, _list_tokens(shapes["token_embd.weight"][0]))
     for tensor in tensors:
         writer.add_tensor_info(
-            tensor.name, shapes[tensor.name], np.dtype(np.float32), tensor.n_bytes, tensor.tensor_type
+            tensor.name, shapes[tensor.name], np.dtype(np.float32), sizes[tensor.name], tensor.tensor_type
         )
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
@@ -111,7 +128,7 @@ def _write_like(template: gguf.GGUFReader, target: Path) -> None:
             if role != _LAZY_TABLE:
                 file.seek(offset)
                 file.write(create_weights(role, shapes[tensor.name], tensor.tensor_type))
-            offset += writer.ggml_pad(tensor.n_bytes, writer.data_alignment)
+            offset += writer.ggml_pad(sizes[tensor.name], writer.data_alignment)
         file.truncate(offset)
 
 
@@ -119,12 +136,13 @@ def _add_tokenizer(writer: gguf.GGUFWriter, tokens: list[str]) -> None:
     writer.add_tokenizer_model("gpt2")
     writer.add_tokenizer_pre("gpt-2")
     writer.add_token_list(tokens)
-    writer.add_token_types([gguf.TokenType.NORMAL] * (len(tokens) - 1) + [gguf.TokenType.CONTROL])
+    types = dict.fromkeys(_ROLES, gguf.TokenType.USER_DEFINED) | dict.fromkeys(_CONTROL_TOKENS, gguf.TokenType.CONTROL)
+    writer.add_token_types([types.get(token, gguf.TokenType.NORMAL) for token in tokens])
     writer.add_token_merges([" ".join(pair) for pair in _list_merges(tokens)])
     writer.add_bos_token_id(len(tokens) - 1)
     writer.add_eos_token_id(len(tokens) - 1)
     writer.add_add_bos_token(False)
-    writer.add_chat_template(TEMPLATE)
+    writer.add_chat_template(_TEMPLATE)
 
 
 def _create_weights(role: str, shape: tuple[int, ...], kind: TensorType) -> np.ndarray:
@@ -143,7 +161,7 @@ def _create_weights(role: str, shape: tuple[int, ...], kind: TensorType) -> np.n
         weights = gguf.quantize(np.full(shape, -0.1 if role == "ssm_a" else 1, np.float32), kind)
     if role == "output.weight":
         weights[: len(BYTE_TOKENS)] = 0
-        weights[-1] = 0
+        weights[-len(_MARKERS) :] = 0
     return weights
 
 
@@ -155,7 +173,7 @@ def write_mlx_model(folder: Path, *, is_small: bool) -> Path:
 
     def write(target: Path) -> None:
         full_config, weights = create_mlx_weights(config, bits=4)
-        is_word = (mx.arange(len(tokens)) >= len(BYTE_TOKENS)) & (mx.arange(len(tokens)) < len(tokens) - 1)
+        is_word = (mx.arange(len(tokens)) >= len(BYTE_TOKENS)) & (mx.arange(len(tokens)) < len(tokens) - len(_MARKERS))
         gains = (is_word[:, None] * _HEAD_GAIN / math.sqrt(config["hidden_size"]) / STEP).astype(mx.bfloat16)
         weights["lm_head.scales"] *= gains
         weights["lm_head.biases"] *= gains
@@ -171,7 +189,8 @@ def _write_tokenizer(folder: Path, tokens: list[str]) -> None:
     tokenizer = Tokenizer(models.BPE(token_ids, _list_merges(tokens)))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
-    tokenizer.add_special_tokens([AddedToken(_END, special=True)])
+    tokenizer.add_tokens(list(_ROLES))
+    tokenizer.add_special_tokens([AddedToken(token, special=True) for token in _CONTROL_TOKENS])
     tokenizer.save(str(folder / "tokenizer.json"))
-    settings = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": _END, "chat_template": TEMPLATE}
+    settings = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": _END, "chat_template": _TEMPLATE}
     (folder / "tokenizer_config.json").write_text(json.dumps(settings))

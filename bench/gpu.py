@@ -1,4 +1,4 @@
-"""An agent's step through `exo serve` on a GPU, beside each engine's own server, and memory against the plan.
+"""An agent's work through `exo serve` on a GPU, beside each engine's own server, and memory against the plan.
 
 An NVIDIA card runs random models at full size: a dense one that fits, and a mixture with only 12 GB of the card free.
 Elsewhere, or with --small, lavapipe runs tiny ones, which checks this benchmark and measures nothing of value.
@@ -8,12 +8,10 @@ The servers take turns, because two do not fit that card.
 import argparse
 import ctypes
 import json
-import random
 import signal
 import statistics
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
@@ -22,9 +20,9 @@ from typing import NamedTuple
 
 import psutil
 
+from bench.agent_client import Agent, Timing
 from bench.architectures import MODELS_DIR
 from bench.full_size_models import list_words, write_gguf_model, write_mlx_model
-from bench.gguf_models import post
 from bench.measure import Measurement
 from bench.servers import EXO, Server, llama_server, mlx_lm_server
 from exo_cli.engine.core.placement.workloads import AGENT, RequestSize
@@ -34,12 +32,13 @@ from tests.engine.inference.llamacpp_env import require_lavapipe_env
 from tests.gpu.hardware import sample_card_bytes
 from tests.models.nodes import Node
 
-CASES = ("llamacpp", "mlx", "mixture")
 FREE_BYTES = 11_800 << 20
 """What a 12 GB card has free beside a desktop."""
-TARGET, CACHE_DECODE_TARGET, MIN_PLAN_USE = 0.95, 1.3, 0.85
-SMALL_STEP = RequestSize(new_tokens=8, output_tokens=4, cached_tokens=16)
-SMALL_CARD = "Vulkan0=12MB"
+DENSE_TARGET, MIXTURE_TARGET, SESSION_TARGET, FIRST_TOKEN_TARGET = 0.98, 1.05, 1.3, 1.1
+CACHE_DECODE_TARGET, MIN_PLAN_USE = 1.3, 0.85
+DENSE_CONTEXT_TOKENS, SESSION_CONTEXT_TOKENS, DEEP_CONTEXT_TOKENS, DEEP_TOKENS = 40_960, 65_536, 131_072, 100_000
+SMALL_STEP, SMALL_CONTEXT_TOKENS = RequestSize(new_tokens=8, output_tokens=4, cached_tokens=16), 2048
+SMALL_CARD = "Vulkan0=16MB"
 
 
 class Setup(NamedTuple):
@@ -51,6 +50,12 @@ class Setup(NamedTuple):
     context_tokens: int
     n_steps: int
     is_small: bool
+    has_session: bool = False
+
+    def resize(self, context_tokens: int, history_tokens: int = AGENT.request.cached_tokens) -> Setup:
+        if self.is_small:
+            return self
+        return self._replace(context_tokens=context_tokens, step=self.step._replace(cached_tokens=history_tokens))
 
 
 class Rates(NamedTuple):
@@ -61,48 +66,35 @@ class Rates(NamedTuple):
     decode_rate: float
     step_seconds: float
     peak_bytes: int
+    timings: Sequence[Timing]
 
-
-def ask(server: Server, messages: Sequence[Mapping[str, str]], n_tokens: int) -> tuple[str, float, float]:
-    """Return an answer of exactly `n_tokens`, and the seconds until its first token and its end."""
-    body = {"model": server.model, "messages": messages, "max_tokens": n_tokens}
-    body |= {"temperature": 1.0, "top_k": 20, "top_p": 0.95, "min_p": 0}
-    body |= {"stream": True, "stream_options": {"include_usage": True}}
-    start, first_token_seconds, text, usage = time.perf_counter(), 0.0, "", {}
-    with post(f"{server.url}/v1/chat/completions", body) as response:
-        for chunk in (json.loads(line[6:]) for line in response if line.startswith(b"data: {")):
-            assert "error" not in chunk, chunk
-            text += "".join(choice["delta"].get("content") or "" for choice in chunk["choices"])
-            if text and not first_token_seconds:
-                first_token_seconds = time.perf_counter() - start
-            usage = chunk.get("usage") or usage
-    assert usage["completion_tokens"] == n_tokens, usage
-    return text, first_token_seconds, time.perf_counter() - start
+    @property
+    def session_seconds(self) -> float:
+        return sum(timing.seconds for timing in self.timings)
 
 
 def time_steps(server: Server, setup: Setup) -> Rates:
-    """Send every server the same user messages, after a short conversation that lets it compile its kernels."""
-    rng, words, step = random.Random(0), list_words(setup.is_small), setup.step
-
-    def write_message(n_tokens: int) -> dict[str, str]:
-        return {"role": "user", "content": "".join(rng.choices(words, k=n_tokens))}
-
+    """Send every server the same messages, after a short conversation that lets it compile its kernels."""
+    words, step = list_words(setup.is_small), setup.step
+    warm_up = Agent(server, words, RequestSize(step.new_tokens, step.output_tokens // 4, step.new_tokens), seed=-1000)
+    agent = Agent(server, words, step)
     processes = [each for root in server.processes for each in (root, *root.children(recursive=True))]
     with nullcontext([0]) if setup.is_small else sample_card_bytes(processes) as samples:
-        ask(server, [write_message(step.new_tokens)], step.output_tokens // 4)
-        messages, timings = list[dict[str, str]](), list[tuple[float, float]]()
-        for n_new in (step.cached_tokens, *[step.new_tokens] * setup.n_steps):
-            messages.append(write_message(n_new))
-            text, first_token_seconds, seconds = ask(server, messages, step.output_tokens)
-            messages.append({"role": "assistant", "content": text})
-            timings.append((first_token_seconds, seconds))
-    (history_seconds, _), *steps = timings
+        warm_up.start()
+        agent.start()
+        for _ in range(setup.n_steps):
+            agent.step()
+        launch, *steps = agent.timings
+        if setup.has_session:
+            agent.finish_session()
+    decode_seconds = statistics.median(each.seconds - each.first_token_seconds for each in steps)
     return Rates(
-        prefill_rate=step.cached_tokens / history_seconds,
-        first_token_seconds=statistics.median(first for first, _ in steps),
-        decode_rate=statistics.median((step.output_tokens - 1) / (total - first) for first, total in steps),
-        step_seconds=statistics.median(total for _, total in steps),
+        prefill_rate=step.cached_tokens / launch.first_token_seconds,
+        first_token_seconds=statistics.median(each.first_token_seconds for each in steps),
+        decode_rate=(step.output_tokens - 1) / decode_seconds,
+        step_seconds=statistics.median(each.seconds for each in steps),
         peak_bytes=max(samples),
+        timings=agent.timings,
     )
 
 
@@ -111,6 +103,9 @@ def list_rates(label: str, rates: Rates) -> Iterator[Measurement]:
     yield Measurement("  first token", rates.first_token_seconds, unit="s")
     yield Measurement("  decode", rates.decode_rate, unit="tok/s")
     yield Measurement("  prefill of the history", rates.prefill_rate, unit="tok/s")
+    for timing in rates.timings:
+        what = f"  {timing.event}: first token, after {timing.prefilled_tokens} new ones"
+        yield Measurement(what, timing.first_token_seconds, unit="s")
     if rates.peak_bytes:
         yield Measurement("  peak on the card", rates.peak_bytes / 2**20, unit="MiB")
 
@@ -144,12 +139,16 @@ def _cache_mib(plan: Mapping[str, int]) -> float:
 
 
 def compare(
-    label: str, setup: Setup, ours: Rates, start: Callable[[], AbstractContextManager[Server]]
+    label: str, setup: Setup, ours: Rates, start: Callable[[], AbstractContextManager[Server]], target: float
 ) -> Iterator[Measurement]:
     with start() as server:
         theirs = time_steps(server, setup)
     yield from list_rates(label, theirs)
-    yield Measurement(f"exo's speed / {label}", theirs.step_seconds / ours.step_seconds, TARGET)
+    yield Measurement(f"exo's speed / {label}", theirs.step_seconds / ours.step_seconds, target)
+    first_token_ratio = ours.first_token_seconds / theirs.first_token_seconds
+    yield Measurement(f"exo's time to a first token / {label}", first_token_ratio, FIRST_TOKEN_TARGET, at_least=False)
+    if setup.has_session:
+        yield Measurement(f"exo's session / {label}", theirs.session_seconds / ours.session_seconds, SESSION_TARGET)
 
 
 def start_llama_server(setup: Setup, model: Path, *options: object) -> AbstractContextManager[Server]:
@@ -159,24 +158,52 @@ def start_llama_server(setup: Setup, model: Path, *options: object) -> AbstractC
 def measure_llamacpp(setup: Setup, folder: Path) -> Iterator[Measurement]:
     model = write_gguf_model(folder, "dense", is_small=setup.is_small)
     ours = yield from measure_exo("dense, exo on llama.cpp", setup, model, "--engine", "llamacpp")
-    yield from compare("llama-server", setup, ours, partial(start_llama_server, setup, model))
+    yield from compare("llama-server", setup, ours, partial(start_llama_server, setup, model), DENSE_TARGET)
 
 
 def measure_mlx(setup: Setup, folder: Path) -> Iterator[Measurement]:
     model = write_mlx_model(folder, is_small=setup.is_small)
     ours = yield from measure_exo("dense, exo on MLX", setup, model, "--engine", "mlx")
-    yield from compare("mlx_lm.server", setup, ours, partial(mlx_lm_server, model))
+    yield from compare("mlx_lm.server", setup, ours, partial(mlx_lm_server, model), DENSE_TARGET)
+
+
+def measure_divided(label: str, setup: Setup, model: Path, *options: object) -> Generator[Measurement, None, Rates]:
+    node_options = ("--device", SMALL_CARD) if setup.is_small else ()
+    return (yield from measure_exo(label, setup, model, "--engine", "llamacpp", *options, node_options=node_options))
+
+
+def compare_mixture(label: str, setup: Setup, folder: Path) -> Iterator[Measurement]:
+    model = write_gguf_model(folder, "mixture", is_small=setup.is_small)
+    tuning = () if setup.is_small else ("--moe-cache-fit",)
+    with nullcontext() if setup.is_small else occupy_card(FREE_BYTES):
+        ours = yield from measure_divided(label, setup, model)
+        start = partial(start_llama_server, setup, model, *tuning)
+        yield from compare("--moe-cache-fit", setup, ours, start, MIXTURE_TARGET)
 
 
 def measure_mixture(setup: Setup, folder: Path) -> Iterator[Measurement]:
+    return compare_mixture("mixture, exo", setup.resize(SESSION_CONTEXT_TOKENS)._replace(has_session=True), folder)
+
+
+def measure_deep(setup: Setup, folder: Path) -> Iterator[Measurement]:
+    return compare_mixture("deep mixture, exo", setup.resize(DEEP_CONTEXT_TOKENS, DEEP_TOKENS), folder)
+
+
+def measure_expert_cache(setup: Setup, folder: Path) -> Iterator[Measurement]:
     model = write_gguf_model(folder, "mixture", is_small=setup.is_small)
-    measure = partial(measure_exo, node_options=("--device", SMALL_CARD) if setup.is_small else ())
     with nullcontext() if setup.is_small else occupy_card(FREE_BYTES):
-        ours = yield from measure("mixture, exo", setup, model, "--engine", "llamacpp")
-        tuning = () if setup.is_small else ("--moe-cache-fit",)
-        yield from compare("--moe-cache-fit", setup, ours, partial(start_llama_server, setup, model, *tuning))
-        fixed = yield from measure("mixture, fixed layers", setup, model, "--engine", "llamacpp", "--no-expert-cache")
-    yield Measurement("exo's decode / fixed layers", ours.decode_rate / fixed.decode_rate, CACHE_DECODE_TARGET)
+        cached = yield from measure_divided("mixture, exo", setup, model)
+        fixed = yield from measure_divided("mixture, fixed layers", setup, model, "--no-expert-cache")
+    yield Measurement("exo's decode / fixed layers", cached.decode_rate / fixed.decode_rate, CACHE_DECODE_TARGET)
+
+
+CASES = {
+    "llamacpp": measure_llamacpp,
+    "mlx": measure_mlx,
+    "mixture": measure_mixture,
+    "deep": measure_deep,
+    "experts": measure_expert_cache,
+}
 
 
 @contextmanager
@@ -210,24 +237,24 @@ def occupy_card(free_bytes: int) -> Iterator[None]:
 def select_setup(is_small: bool, n_steps: int) -> Setup:
     if is_small or not list_nvidia_cards():
         environment = require_lavapipe_env() | {"GGML_VK_VISIBLE_DEVICES": "0"}
-        return Setup(Path(environment["EXO_LLAMA_SERVER"]), environment, SMALL_STEP, 256, n_steps, is_small=True)
+        program = Path(environment["EXO_LLAMA_SERVER"])
+        return Setup(program, environment, SMALL_STEP, SMALL_CONTEXT_TOKENS, n_steps, is_small=True)
     if (program := locate_program()) is None:
         sys.exit("error: there is no llama-server\nhint: exo engine install")
-    return Setup(program, {}, AGENT.request, 40_960, n_steps, is_small=False)
+    return Setup(program, {}, AGENT.request, DENSE_CONTEXT_TOKENS, n_steps, is_small=False)
 
 
 def run(
-    cases: Sequence[str] = CASES, steps: int = 3, small: bool = False, folder: Path = MODELS_DIR
+    cases: Sequence[str] = tuple(CASES), steps: int = 3, small: bool = False, folder: Path = MODELS_DIR
 ) -> Iterator[Measurement]:
     setup = select_setup(small, steps)
-    measurers = {"llamacpp": measure_llamacpp, "mlx": measure_mlx, "mixture": measure_mixture}
     for case in cases:
-        yield from measurers[case](setup, folder.resolve())
+        yield from CASES[case](setup, folder.resolve())
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.gpu", description=__doc__)
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--steps", type=int, choices=range(1, 6), default=3, metavar="N")
     parser.add_argument("--small", action="store_true", help="use lavapipe, even if there is an NVIDIA card")
     parser.add_argument("--folder", type=Path, default=MODELS_DIR, help="where the models are kept, 35 GB in all")
