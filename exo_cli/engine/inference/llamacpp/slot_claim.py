@@ -20,6 +20,7 @@ class SlotClaim:
         is_idle: Whether this is an idle prefill, which evicts no other conversation.
         stops: The positions at which its prefill has yet to end a request.
         copies: The positions that a copy of its slot is to include, as soon as the prefill has reached them.
+        anchors: Those at which other conversations branch off.
         is_prefilling: Whether it has yet to finish its prompt, so that other requests can still ask for a copy.
         position: How many of `tokens` its slot holds.
         has_exact_position: Whether the slot holds no more than that. A cancelled request may run on for a while.
@@ -40,6 +41,7 @@ class SlotClaim:
     cache_salt: str = ""
     stops: set[int] = field(default_factory=set, init=False)
     copies: set[int] = field(default_factory=set, init=False)
+    anchors: set[int] = field(default_factory=set, init=False)
     is_prefilling: bool = field(default=True, init=False)
     position: int = field(default=0, init=False)
     has_exact_position: bool = field(default=False, init=False)

@@ -48,7 +48,7 @@ class StateKind(Enum):
     STEP = auto()
     """The conversation continues from here, so a later step replaces it."""
     ANCHOR = auto()
-    """Other conversations branch off at its end, which is that of a system prompt."""
+    """Other conversations branch off at its end, such as that of a system prompt."""
 
 
 @dataclass(eq=False, slots=True)
@@ -398,25 +398,31 @@ class SlotTable:
 
     def _find_branch(self, claim: SlotClaim) -> int:
         """Return the most leading tokens that a prompt shares with a known sequence, or 0 if it continues one."""
-        if any(self._is_replaced(slot, claim) for slot, entry in self.idle.items() if entry.tokens):
+        continues_slot = any(self._is_replaced(slot, claim) for slot, entry in self.idle.items() if entry.tokens)
+        steps = (state.entry for state in self.saved if state.kind is StateKind.STEP)
+        if continues_slot or any(_continues(claim.tokens, entry) for entry in steps):
             return 0
         known = [entry.tokens for entry in (*self.idle.values(), *(state.entry for state in self.saved))]
         known += [other.tokens for other in self.running.values()]
         return max((common_prefix_length(tokens, claim.tokens) for tokens in known), default=0)
 
     def _plan_stops(self, claim: SlotClaim, branch_position: int) -> None:
-        """Plan a copy of a new system prompt, and a checkpoint wherever a later prompt may diverge from this one."""
-        system_end = claim.system_end
-        if system_end is not None and claim.position < system_end:
-            gained_tokens = system_end - self._count_saved_tokens(claim.tokens, system_end)
-            if self._is_worth_copy(gained_tokens, system_end) and self._can_store(
-                self._predict_copy(claim, system_end)
-            ):
-                claim.copies.add(system_end)
-                claim.stops |= {system_end, *self._plan_interval_stops(claim)}
+        """Plan a copy of each new prefix that conversations share, and a checkpoint at each turn boundary."""
+        previous_anchor = 0
+        for position in sorted({claim.system_end or 0, branch_position}):
+            gained_tokens = position - max(previous_anchor, self._count_saved_tokens(claim.tokens, position))
+            is_ahead = claim.position < position < len(claim.tokens)
+            pays_off = is_ahead and self._is_worth_copy(gained_tokens, position)
+            if pays_off and self._can_store(self._predict_copy(claim, position)):
+                claim.anchors.add(position)
+                previous_anchor = position
+        claim.copies |= claim.anchors
+        claim.stops |= claim.anchors
         if self.shape.is_trimmable or self.shape.checkpoint_rules.capacity == 0:
             return
-        for position in sorted({branch_position, *claim.boundaries}):
+        if claim.system_end in claim.anchors:
+            claim.stops.update(self._plan_interval_stops(claim))
+        for position in claim.boundaries:
             gained_tokens = position - self._predict_reuse(claim, position)
             if position > claim.position and gained_tokens >= _MIN_STOP_TOKENS:
                 claim.stops.add(position + TAIL_TOKENS)
@@ -441,8 +447,6 @@ class SlotTable:
 
     def _plan_interval_stops(self, claim: SlotClaim) -> Sequence[int]:
         """Return evenly spaced stops in the rest of the system prompt, whose copy then serves parts of it too."""
-        if self.shape.is_trimmable:  # The copy can be cut back to any position.
-            return ()
         rules, system_end = self.shape.checkpoint_rules, claim.boundaries[0]
 
         def is_affordable(stops: range) -> bool:

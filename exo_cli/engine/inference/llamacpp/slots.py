@@ -152,7 +152,7 @@ class SlotPool:
             return
         claim.copies -= reached
         entry = claim.describe_slot(is_trimmable=self.shape.is_trimmable)
-        kind = StateKind.ANCHOR if claim.position == claim.system_end else StateKind.STEP
+        kind = StateKind.ANCHOR if claim.position in claim.anchors else StateKind.STEP
         if claim.is_idle and not self._table.has_spare_ram(entry):
             return
         self._save(slot, entry, kind)
