@@ -122,10 +122,10 @@ def test_default_head_keeps_the_text_after_an_image_and_in_streams_that_overfill
 
 @pytest.mark.long
 def test_program_without_the_kind_of_head_is_refused(files, tmp_path):
-    env = wrap_program(tmp_path, require_llamacpp_env(), 'real "$@" | sed "s/draft-dflash//g; s/--moe-cache-mib//"')
+    env = wrap_program(tmp_path, require_llamacpp_env(), 'real "$@" | sed "s/draft-dflash//g"')
     with RunnerProcess(env=env) as runner:
         load(runner, files, "dflash")
-        assert "too old for --draft (it has no draft-dflash)" in runner.wait_for_status("RunnerFailed").error_message
+        assert "has no draft-dflash: run exo engine install" in runner.wait_for_status("RunnerFailed").error_message
 
 
 @pytest.mark.numerics
