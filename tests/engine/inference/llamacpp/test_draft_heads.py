@@ -1,8 +1,5 @@
 """MTP, EAGLE-3 and DFlash heads on llama.cpp, with random weights."""
 
-import re
-from collections import Counter
-
 import pytest
 
 from exo_cli.engine.core.errors import InfeasibleError
@@ -11,6 +8,7 @@ from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.scheduler.placement_policy import ModelFormat, resolve_command
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.inference.llamacpp.server_log import count_buffer_bytes
 from exo_cli.engine.runner.protocol import Assign, Generate, Load, Warmup
 from exo_cli.engine.store.inventory import read_gguf
 from tests.engine.inference.llamacpp.random_gguf import write_draft_head, write_hybrid_model, write_projector
@@ -23,7 +21,7 @@ from tests.engine.inference.llamacpp_env import (
 )
 from tests.engine.runner.child_harness import RunnerProcess
 from tests.support.builders import make_state
-from tests.support.machines import DEVICE_MARGIN_BYTES, MIB, make_card_device, make_machine
+from tests.support.machines import DEVICE_MARGIN_BYTES, make_card_device, make_machine
 
 
 @pytest.fixture(scope="module")
@@ -141,8 +139,6 @@ def test_reservation_covers_the_buffers_of_an_mtp_head(draft, tmp_path):
         instance = load(runner, files, draft, devices=devices, context_tokens=16384)
         runner.wait_for_status("RunnerLoaded", 300)
     assert instance.defaults_to_mtp == (draft is None)
-    reported = Counter()
-    for kind, mib in re.findall(r"Vulkan0 +(\w+) buffer size = +([\d.]+) MiB", (tmp_path / "log").read_text("latin1")):
-        reported[kind] += float(mib) * MIB
+    [reported_bytes] = count_buffer_bytes((tmp_path / "log").read_text("latin1").splitlines(), ["Vulkan0"])
     reserved_bytes = instance.shards[0].devices[0].memory_bytes - DEVICE_MARGIN_BYTES
-    assert reported.total() <= reserved_bytes <= 1.25 * reported.total(), reported
+    assert reported_bytes <= reserved_bytes <= 1.25 * reported_bytes
