@@ -49,8 +49,8 @@ _HEAD_MASK_BATCH_TOKENS = 128
 """With the usual batch and a long context, a mask for each head would fill a whole card."""
 _FIRST_CAPABILITY_WITH_ROW_LISTS = (7, 5)
 MAX_SLOTS = 8
-_N_CHECKPOINTS, MAX_CHECKPOINTS = 3, 32
-"""Per slot. A step adds at least two, so the first number serves one step, and the second a turn of sixteen."""
+_N_CHECKPOINTS, MAX_CHECKPOINTS = 3, 64
+"""Per slot. A step adds two to four, so the first number serves one step, and the second a turn of 16 to 32."""
 _CHECKPOINT_RAM_FRACTION = 0.25
 """The part of the RAM that a plan leaves which goes to more checkpoints."""
 
@@ -104,6 +104,7 @@ class Settings(NamedTuple):
     defaults_to_mtp: bool = False
     allows_lookup: bool = True
     caches_experts: bool = False
+    adds_checkpoints: bool = True
 
     def add_prompt_cache(self) -> Settings:
         """Return these settings with what the smallest in `SETTINGS` that has a prompt cache has."""
@@ -575,7 +576,7 @@ class _Planner:
         total_bytes = self._count_ram(assignment, plan, checkpoint_bytes) + gpu_bytes
         spare_bytes = self._count_spare_bytes(assignment, total_bytes)
         excess_bytes = max(0, -spare_bytes)
-        if spare_bytes > 0 and self._is_rank0:
+        if spare_bytes > 0 and self._is_rank0 and self._settings.adds_checkpoints:
             plan = _add_checkpoints(plan, checkpoint_bytes, int(spare_bytes * _CHECKPOINT_RAM_FRACTION))
             total_bytes = self._count_ram(assignment, plan, checkpoint_bytes) + gpu_bytes
 

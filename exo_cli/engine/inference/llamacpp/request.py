@@ -296,6 +296,7 @@ class Request:
         self._n_prompt_tokens = len(tokens)
         self._parser.reserve_answer(self._context_tokens - len(tokens), self._sampling.max_tokens)
         boundaries = find_turn_boundaries(params, self._prompt_text, self._metadata, encode_suffix, len(tokens))
+        boundaries = boundaries.skip_unmergeable(tokens, self._metadata.special_token_ids.values())
         # A long turn that the template will rewrite needs a copy. Taken a little sooner, that serves an edit too.
         is_rewritten = len(boundaries.continuations) > 1
         return SlotClaim(

@@ -1,7 +1,7 @@
 """Predict where later prompts will diverge from this one, by rendering continuations with the chat template."""
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -30,6 +30,15 @@ class TurnBoundaries(NamedTuple):
 
     positions: list[int]
     continuations: list[int]
+
+    def skip_unmergeable(self, tokens: Sequence[int], special_ids: Collection[int]) -> TurnBoundaries:
+        """Move each boundary past a special token. It is a token early only in case that merges with what follows."""
+
+        def move(positions: list[int]) -> list[int]:
+            movable = {each for each in positions if 0 <= each < len(tokens) - 1 and tokens[each] in special_ids}
+            return sorted({position + (position in movable) for position in positions})
+
+        return TurnBoundaries(move(self.positions), move(self.continuations))
 
 
 def find_turn_boundaries(

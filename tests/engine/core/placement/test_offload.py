@@ -7,6 +7,7 @@ from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.placement import choose_plan, explain_plan, plan_placement
 from exo_cli.engine.core.placement.gguf_memory import GgufMemory
 from exo_cli.engine.core.placement.ledger import Ledger, find_overcommitments
+from exo_cli.engine.core.placement.offload import MAX_CHECKPOINTS
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.instances import plan_with_evictions
 from exo_cli.engine.store.catalogue import load_catalog
@@ -122,6 +123,20 @@ def test_sliding_window_layers_are_charged_only_their_window():
     assert [(layer.kv_size, layer.window) for layer in layers[4:6]] == [(2 * 16 * 256, 1024), (2 * 4 * 512, None)]
     assert count_gpu_layers(on_card) == {"gpu0": 60 + 1}
     assert on_card.shards[0].devices[0].memory_bytes - on_card.model_card.storage_bytes < 8e9
+
+
+def test_spare_ram_is_reserved_for_more_checkpoints():
+    def plan(ram_gib):
+        machine = make_machine("a", ram_gib, make_card_device(12))
+        instance = place(machine, "qwen4-35b-a3b", context_tokens=65536)
+        [shard] = instance.shards
+        memory = GgufMemory.for_plan(instance, instance.model_card, shard.offload)
+        checkpoints_bytes = shard.offload.n_slots * shard.offload.n_checkpoints * memory.checkpoint_bytes(65536)
+        ram_bytes = shard.memory_bytes - shard.devices[0].memory_bytes
+        assert checkpoints_bytes + shard.offload.prompt_cache_bytes < ram_bytes < ram_gib * GIB
+        return shard.offload.n_checkpoints
+
+    assert 3 <= plan(40) < 16 <= plan(64) < plan(256) == MAX_CHECKPOINTS
 
 
 def test_default_context_does_not_push_layers_off_the_gpu():

@@ -6,7 +6,7 @@ from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.inference.text.prompt import prepare_prompt
-from exo_cli.engine.inference.text.turn_boundaries import find_turn_boundaries, is_rewritten_by_reply
+from exo_cli.engine.inference.text.turn_boundaries import TurnBoundaries, find_turn_boundaries, is_rewritten_by_reply
 from tests.support.gguf_files import write_gguf
 
 KEEPS_REASONING = (
@@ -71,3 +71,8 @@ def test_last_boundary_survives_an_interruption(tmp_path, template, n_messages):
 @pytest.mark.parametrize(("template", "expected"), [(KEEPS_REASONING, False), (DROPS_REASONING_AT_AN_ANSWER, True)])
 def test_only_a_template_that_drops_reasoning_rewrites_the_turn(tmp_path, template, expected):
     assert is_rewritten_by_reply(REQUEST, ANSWER, load_formats(tmp_path, template)) is expected
+
+
+def test_boundary_moves_past_a_special_token_unless_that_ends_the_prompt():
+    moved = TurnBoundaries([0, 1, 3], [1, 3]).skip_unmergeable([5, 9, 6, 9], special_ids={9})
+    assert moved == ([0, 2, 3], [2, 3])
