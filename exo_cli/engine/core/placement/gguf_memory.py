@@ -17,7 +17,9 @@ _KV_BLOCK_VALUES, _KV_BLOCK_BYTES = 32, {None: 64, 8: 34, 4: 18}
 _FLOAT16_BYTES = 2
 _CACHE_ALIGNMENT_TOKENS = 256
 _MASK_BYTES = 6
-"""Per batch token and cache position: the attention mask in float32 and a float16 copy, or several GPUs' copies."""
+"""Per batch token and cache position: the attention mask in float32 and a float16 copy."""
+_PIPELINE_COPIES = 4
+"""With several GPUs, llama.cpp keeps each one's inputs for this many batches."""
 _ENCODER_MASK_BYTES = 16
 """Per pair of batch tokens: masks with and without a sliding window, and the weights of mean pooling."""
 _VECTOR_BYTES = 64 << 20
@@ -33,8 +35,9 @@ class GgufMemory:
     """The memory of a model whose card has a `gguf_layout`, at one configuration of the server.
 
     `n_snapshots` is how many earlier recurrent states each slot keeps, in order to reject the drafts of a head.
-    `max_logit_rows` is the most positions of a batch that get logits, if the build has such a limit.
+    `max_logit_rows` is the most positions of a batch that get logits.
     `has_single_mask` says that the attention mask exists only once, in float16.
+    `is_pipelined` says that several local GPUs work on successive batches.
     """
 
     card: ModelCard
@@ -45,6 +48,7 @@ class GgufMemory:
     n_snapshots: int = 0
     max_logit_rows: int | None = None
     has_single_mask: bool = False
+    is_pipelined: bool = False
 
     @classmethod
     def for_plan(cls, instance: Instance, card: ModelCard, plan: OffloadPlan) -> GgufMemory:
@@ -115,6 +119,9 @@ class GgufMemory:
             logit_values = -(-self.card.vocab_size * n_rows // self.batch_tokens)  # Per batch token, rounded up.
             values_per_token = max(values_per_token, logit_values + 2 * self.card.hidden_size)  # Two hidden states.
         mask_bytes = _FLOAT16_BYTES if self.has_single_mask else _MASK_BYTES
+        if self.is_pipelined:  # The inputs are the float16 masks and two hidden states.
+            mask_bytes = _PIPELINE_COPIES * _FLOAT16_BYTES
+            values_per_token += _PIPELINE_COPIES * 2 * self.card.hidden_size
         if self.layout.has_index_scores:
             mask_bytes += FLOAT32_BYTES
         if self.layout.has_head_masks:  # Two copies of each head's bias, and of the distances in both kinds of cache.
@@ -123,7 +130,7 @@ class GgufMemory:
 
     def _count_mask_columns(self) -> int:
         """Return the cache positions in the masks. That of sliding windows fits in the slack of `_MASK_BYTES`."""
-        if not self.has_single_mask:
+        if not self.has_single_mask and not self.is_pipelined:
             return self.cache_tokens
         window_cells = (self._count_cells(layer) for layer in self.layout.specs if layer.window is not None)
         return self.cache_tokens + max(window_cells, default=0)

@@ -283,6 +283,7 @@ class _Planner:
             n_snapshots=count_draft_tokens(self._draft_head) if self._draft_head else 0,
             max_logit_rows=self._settings.n_slots * (1 + LOOKUP_DRAFT_TOKENS) if limits_logits else None,
             has_single_mask=limits_logits and on_gpu and self._has_single_mask(card.gguf_layout),
+            is_pipelined=on_gpu and len(self._select_devices()) > 1,
         )
 
     def _has_single_mask(self, layout: GgufLayout | None) -> bool:
