@@ -12,7 +12,8 @@ from itertools import pairwise
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.instance import Instance, Shard
-from exo_cli.engine.core.placement.offload import FULL_CPU_BATCH_TOKENS, MAX_CHECKPOINTS
+from exo_cli.engine.core.placement.checkpoint_memory import MAX_CHECKPOINTS
+from exo_cli.engine.core.placement.offload import FULL_CPU_BATCH_TOKENS
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.strategies import load_strategy
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams

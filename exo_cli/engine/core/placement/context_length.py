@@ -8,6 +8,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from functools import cache
 
+from exo_cli.engine.core.placement.checkpoint_memory import remove_added_checkpoints
 from exo_cli.engine.core.placement.pipeline import choose_plan
 from exo_cli.engine.core.placement.plan import Plan
 from exo_cli.engine.core.placement.proposers import create_proposer
@@ -165,7 +166,7 @@ def _leaves_room(plan: Plan) -> bool:
     if offload is not None and (offload.n_slots == 1 or 0 < plan.gpu_fraction < 1):
         return False
     ledger = plan.problem.ledger
-    for shard in plan.shards:
+    for shard in remove_added_checkpoints(plan).shards:
         available_by_pool = ledger.budget(shard.node_id)
         for pool, needed_bytes in ledger.list_charges(shard.claim).items():
             if pool in available_by_pool and 2 * needed_bytes > available_by_pool[pool]:

@@ -49,10 +49,8 @@ _HEAD_MASK_BATCH_TOKENS = 128
 """With the usual batch and a long context, a mask for each head would fill a whole card."""
 _FIRST_CAPABILITY_WITH_ROW_LISTS = (7, 5)
 MAX_SLOTS = 8
-_N_CHECKPOINTS, MAX_CHECKPOINTS = 3, 64
-"""Per slot. A step adds two to four, so the first number serves one step, and the second a turn of 16 to 32."""
-_CHECKPOINT_RAM_FRACTION = 0.25
-"""The part of the RAM that a plan leaves which goes to more checkpoints."""
+N_CHECKPOINTS = 3
+"""Per slot, which serves one step. `checkpoint_memory` adds more to the chosen plan."""
 
 
 class MachineBudget(NamedTuple):
@@ -98,17 +96,16 @@ class Settings(NamedTuple):
     n_contexts: int
     n_slots: int
     has_prompt_cache: bool = True
-    n_checkpoints: int = _N_CHECKPOINTS
+    n_checkpoints: int = N_CHECKPOINTS
     gpu_batch_tokens: int = engine_profile(LLAMACPP).gpu_batch_tokens
     cpu_batch_tokens: int = CPU_BATCH_TOKENS
     defaults_to_mtp: bool = False
     allows_lookup: bool = True
     caches_experts: bool = False
-    adds_checkpoints: bool = True
 
     def add_prompt_cache(self) -> Settings:
         """Return these settings with what the smallest in `SETTINGS` that has a prompt cache has."""
-        return self._replace(has_prompt_cache=True, n_checkpoints=_N_CHECKPOINTS, allows_lookup=True)
+        return self._replace(has_prompt_cache=True, n_checkpoints=N_CHECKPOINTS, allows_lookup=True)
 
 
 SETTINGS = (
@@ -575,11 +572,7 @@ class _Planner:
         plan = self._build_plan(assignment, memory, checkpoint_bytes)
         gpu_bytes = sum(part.memory_bytes for part in assignment.devices)
         total_bytes = self._count_ram(assignment, plan, checkpoint_bytes) + gpu_bytes
-        spare_bytes = self._count_spare_bytes(assignment, total_bytes)
-        excess_bytes = max(0, -spare_bytes)
-        if spare_bytes > 0 and self._is_rank0 and self._settings.adds_checkpoints:
-            plan = _add_checkpoints(plan, checkpoint_bytes, int(spare_bytes * _CHECKPOINT_RAM_FRACTION))
-            total_bytes = self._count_ram(assignment, plan, checkpoint_bytes) + gpu_bytes
+        excess_bytes = self._count_excess_bytes(assignment, total_bytes)
 
         mapped_bytes = 0
         if self._command.mmap_experts and not self._is_split:  # A split across machines ignores the option.
@@ -589,23 +582,12 @@ class _Planner:
         devices = tuple(part.to_reservation() for part in assignment.devices)
         return Offload(plan, devices, memory_bytes=total_bytes - mapped_bytes, excess_bytes=excess_bytes - mapped_bytes)
 
-    def _count_spare_bytes(self, assignment: _Assignment, total_bytes: int) -> int:
-        """Return the budget, possibly negative, left by an assignment that takes `total_bytes` of RAM and GPUs."""
+    def _count_excess_bytes(self, assignment: _Assignment, total_bytes: int) -> int:
+        """Return by how much an assignment that needs `total_bytes` of RAM and GPU memory is over budget, or 0."""
         # The GPUs were filled within their budgets, so only the RAM or the node's total can be exceeded.
         discrete_gpu_bytes = sum(part.memory_bytes for part in assignment.devices if not part.device.shares_ram)
         ram_bytes = total_bytes - discrete_gpu_bytes  # An integrated GPU takes its memory from the RAM.
-        spare_bytes = self._budget.ram_bytes - ram_bytes
+        excess_bytes = max(0, ram_bytes - self._budget.ram_bytes)
         if self._budget.total_bytes is None:
-            return spare_bytes
-        return min(spare_bytes, self._budget.total_bytes - total_bytes)
-
-
-def _add_checkpoints(plan: OffloadPlan, checkpoint_bytes: int, ram_bytes: int) -> OffloadPlan:
-    """Spend up to `ram_bytes` on more checkpoints for each slot, and for the copy of a slot in the prompt cache."""
-    if not checkpoint_bytes or not plan.prompt_cache_bytes:
-        return plan
-    n_added = min(MAX_CHECKPOINTS - plan.n_checkpoints, ram_bytes // ((plan.n_slots + 1) * checkpoint_bytes))
-    prompt_cache_bytes = plan.prompt_cache_bytes + n_added * checkpoint_bytes
-    return plan.model_copy(
-        update={"n_checkpoints": plan.n_checkpoints + n_added, "prompt_cache_bytes": prompt_cache_bytes}
-    )
+            return excess_bytes
+        return max(excess_bytes, total_bytes - self._budget.total_bytes)

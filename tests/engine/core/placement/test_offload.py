@@ -5,9 +5,9 @@ import pytest
 from exo_cli.engine.core.errors import InfeasibleError, Rejection
 from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.placement import choose_plan, explain_plan, plan_placement
+from exo_cli.engine.core.placement.checkpoint_memory import MAX_CHECKPOINTS
 from exo_cli.engine.core.placement.gguf_memory import GgufMemory
 from exo_cli.engine.core.placement.ledger import Ledger, find_overcommitments
-from exo_cli.engine.core.placement.offload import MAX_CHECKPOINTS
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.instances import plan_with_evictions
 from exo_cli.engine.store.catalogue import load_catalog
@@ -136,7 +136,7 @@ def test_spare_ram_is_reserved_for_more_checkpoints():
         assert checkpoints_bytes + shard.offload.prompt_cache_bytes < ram_bytes < ram_gib * GIB
         return shard.offload.n_checkpoints
 
-    assert 3 <= plan(40) < 16 <= plan(64) < plan(256) == MAX_CHECKPOINTS
+    assert 3 <= plan(32) < 16 <= plan(64) < plan(256) == MAX_CHECKPOINTS
 
 
 def test_default_context_does_not_push_layers_off_the_gpu():

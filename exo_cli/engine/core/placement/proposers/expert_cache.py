@@ -41,7 +41,7 @@ def estimate_step_seconds(plan: Plan) -> float:
 
 def leaves_spare_ram(plan_if_fits: PlanIfFits, settings: Settings) -> bool:
     """Return whether the RAM holds all experts and a prompt cache, with `_SPARE_RAM_BYTES` left."""
-    plan = plan_if_fits(settings._replace(caches_experts=True, adds_checkpoints=False).add_prompt_cache())
+    plan = plan_if_fits(settings._replace(caches_experts=True).add_prompt_cache())
     if plan is None:
         return False
     [shard] = plan.shards

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.lib.apportionment import apportion
+from exo_cli.engine.core.placement.checkpoint_memory import add_checkpoints
 from exo_cli.engine.core.placement.connectivity import NodeSet
 from exo_cli.engine.core.placement.disk import downloaded_fraction, storable_layers
 from exo_cli.engine.core.placement.gguf_drafts import find_draft_head
@@ -136,12 +137,15 @@ class LlamaCppProposer:
         return self._stages.speed_up_experts(plan, layout, _SMALLEST_SETTINGS)
 
     def finish(self, plan: Plan, *, may_move_layers: bool) -> Plan:
-        """Spend a plan's spare memory on an MTP head, concurrent requests, caches and, on CPUs, a larger batch.
+        """Spend a plan's spare memory on an MTP head, concurrent requests, caches, a CPU's batch, and checkpoints.
 
         No weights leave the GPUs to make room for these, except a few experts for the head.
         """
         if plan.missing_bytes or plan.mapped_bytes:  # No memory is spare if the plan does not fit or pages from disk.
             return plan
+        return add_checkpoints(self._upgrade_settings(plan, may_move_layers=may_move_layers))
+
+    def _upgrade_settings(self, plan: Plan, *, may_move_layers: bool) -> Plan:
         if with_head := self._add_default_head(plan):  # A fixed layout has none yet.
             layout = Layout(plan.node_ids, [plan.shards[0].layers])
             upgrades = (self._stages.improve(with_head, layout, settings) for settings in MTP_SETTINGS)
