@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from exo_cli.engine.inference.llamacpp.checkpoints import TAIL_TOKENS
 from tests.e2e.cluster import wait_until
 from tests.e2e.llama_nodes import LOAD_SECONDS, MAX_LOGPROB_ERROR, measure_logprob_error, start_gpu_node
 from tests.engine.inference.llamacpp.random_gguf import VOCAB, write_recipe_model
@@ -19,9 +20,11 @@ HEADER = "\u010a<function=read>\u010a"  # Byte-level BPE writes a line break as 
 SUCCESSORS = {"<think>": "</think>", "</think>": "<tool_call>", "<tool_call>": HEADER, "</tool_call>": "<|im_end|>"}
 """The model begins a call by itself. The grammar then makes arguments of its random output."""
 GPU_BYTES = 70_000_000
+MAX_LOG_BYTES = 100_000
+"""A slot file has at least 400 kB of recurrent state."""
 AGENT = """\
-import json, os
-import openai
+import json, os, sys
+import openai, psutil
 schema = {"type": "object", "properties": {"file": {"enum": ["a.py", "b.py"]}}, "required": ["file"]}
 function = {"name": "read", "parameters": schema | {"additionalProperties": False}, "strict": True}
 messages, replies = [{"role": "user", "content": "Fix the bug."}], []
@@ -36,7 +39,9 @@ for options in ({"max_tokens": 200}, {"max_tokens": 200}, {"max_tokens": 8, "too
     message = reply.choices[0].message
     messages.append(message.model_dump(exclude_none=True))
     messages += [{"role": "tool", "tool_call_id": call.id, "content": "pass"} for call in message.tool_calls or ()]
-    replies.append(reply.model_dump())
+    children = psutil.Process(int(sys.argv[1])).children(recursive=True)
+    [server] = (child for child in children if "--slot-save-path" in child.cmdline())
+    replies.append(reply.model_dump() | {"written_bytes": server.io_counters().write_chars})
 print(json.dumps(replies))
 """
 
@@ -59,7 +64,7 @@ def test_tool_loop_runs_with_experts_on_the_gpu_and_in_ram(new_home, tmp_path):
     require_build(RECENT_BUILD)
     model = write_qwen4(tmp_path / "qwen4.gguf")
     home = start_gpu_node(new_home(), [GPU_BYTES])
-    launch = ("launch", "-m", model, "--context", 2048, "--", sys.executable, "-c", AGENT)
+    launch = ("launch", "-m", model, "--context", 2048, "--", sys.executable, "-c", AGENT, home.pid)
     *steps, answer = json.loads(home.exo(*launch, seconds=LOAD_SECONDS).ok().out)
 
     for step in steps:
@@ -71,7 +76,8 @@ def test_tool_loop_runs_with_experts_on_the_gpu_and_in_ram(new_home, tmp_path):
     assert not answer["choices"][0]["message"]["tool_calls"]
     first_usage, second_usage = (step["usage"] for step in steps)
     # The header is tokenized differently in a prompt, so the recurrent state returns to its last checkpoint.
-    assert second_usage["prompt_tokens_details"]["cached_tokens"] >= first_usage["prompt_tokens"] - 1
+    assert second_usage["prompt_tokens_details"]["cached_tokens"] >= first_usage["prompt_tokens"] - TAIL_TOKENS
+    assert steps[1]["written_bytes"] - steps[0]["written_bytes"] < MAX_LOG_BYTES
 
     [created] = wait_until(lambda: home.events("InstanceCreated"), "the log")
     [shard] = created["instance"]["shards"]

@@ -171,7 +171,7 @@ class LlamaCppEngine:
             payload = request.build_payload()
             payload["prompt_tokens"] = payload["prompt_tokens"][: end + 1]  # A stop needs a token after it.
             prefill = Prefill(params.client_id, backend.settings.logical_batch_tokens, cancelled, may_pause=False)
-            with closing(SlotLease(slots, claim, cancelled)) as lease:
+            with closing(SlotLease(slots, claim)) as lease:
                 completion = Completion(backend, lease, self._prefill_gate, prefill, payload, on_chunk=lambda _: False)
                 return completion.prefill(end, _choose_idle_chunk_tokens(backend.settings))
         except ConnectionError as error:
@@ -415,7 +415,7 @@ class LlamaCppEngine:
             if request.is_finished:
                 return 0.0
             claim = request.create_claim(backend)  # What the request needs: its prompt's tokens and a KV cache size.
-            with closing(SlotLease(slots, claim, cancelled=prefill.cancelled)) as lease:  # The lease holds the slot.
+            with closing(SlotLease(slots, claim)) as lease:  # The lease holds the slot.
                 self._generate(backend, task_id, request, lease, prefill)
             return lease.queue_seconds
         except ConnectionError as error:

@@ -308,6 +308,7 @@ class Request:
             uses_cache=params.benchmark in {None, "cached"},
             has_images=bool(self._images),
             cache_salt=self.cache_salt,
+            cancelled=self._cancelled,
         )
 
     @convert_panics()

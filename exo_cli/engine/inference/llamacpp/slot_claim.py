@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
+from exo_cli.engine.inference import Cancelled
 from exo_cli.engine.inference.prefixes import PrefixEntry
 
 
@@ -39,6 +40,7 @@ class SlotClaim:
     is_idle: bool = False
     has_images: bool = False
     cache_salt: str = ""
+    cancelled: Cancelled = lambda: False
     stops: set[int] = field(default_factory=set, init=False)
     copies: set[int] = field(default_factory=set, init=False)
     anchors: set[int] = field(default_factory=set, init=False)

@@ -14,6 +14,7 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
+from functools import partial
 from typing import NamedTuple
 
 from exo_cli.engine.inference.llamacpp.checkpoints import CHECKPOINTS_PER_REQUEST, TAIL_TOKENS, CheckpointRules
@@ -34,6 +35,7 @@ _MIN_STOP_TOKENS, _MIN_TRIMMABLE_STOP_TOKENS = 16, 64
 """The prefill that a stop must be able to save. Full attention stops only for a copy."""
 _MAX_WAIT_RATIO = 8
 """A request waits for another to prefill at most this many tokens for each that it can then reuse."""
+_MIN_STREAM_GAIN_TOKENS = 64
 _MAX_INTERVAL_COST = 0.04
 """The stops within a system prompt take at most about this part of its prefill."""
 _MAX_STATES = 256
@@ -206,6 +208,16 @@ class SlotTable:
                 leader.copies.add(copy_position)
                 return True
         return False
+
+    def list_better_streams(self, claim: SlotClaim) -> list[SlotClaim]:
+        """Return the claims with output whose slots would serve much more of a prompt than any that is free."""
+        streams = [other for other in self.running.values() if other.uses_cache and not other.is_prefilling]
+        if not claim.uses_cache or not streams:
+            return []
+        min_tokens = self.count_reusable(claim) + _MIN_STREAM_GAIN_TOKENS
+        candidates = (stream for stream in streams if shares_prefix(stream.tokens, claim.tokens, min_tokens))
+        describe = partial(SlotClaim.describe_slot, is_trimmable=self.shape.is_trimmable)
+        return [stream for stream in candidates if match_prompt(describe(stream), claim.tokens) >= min_tokens]
 
     def _choose_copy_position(self, leader: SlotClaim, prefix_end: int) -> int:
         """Return the first position at which a running request can stop with its first `prefix_end` tokens."""

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 
-from exo_cli.engine.inference import Cancelled
 from exo_cli.engine.inference.fallbacks import log_note
 from exo_cli.engine.inference.llamacpp.checkpoints import rewind_checkpoints
 from exo_cli.engine.inference.llamacpp.disk_states import DiskStates
@@ -26,6 +25,8 @@ _POLL_SECONDS = 0.05
 _PERSIST_DELAY_SECONDS = 2.0
 """How long the server must be idle before its slots are copied to disk. Most of an agent's steps follow sooner."""
 _CLOSE_SECONDS = 5.0
+_HANG_UP_SECONDS = 0.5
+"""How long a client's hang-up may take to get here after its next request."""
 _UNKNOWN_TOKEN = -1
 
 
@@ -64,7 +65,7 @@ class SlotPool:
             self._table.evict()
             self._condition.release()
 
-    def acquire(self, claim: SlotClaim, cancelled: Cancelled, *, is_resuming: bool = False) -> int | None:
+    def acquire(self, claim: SlotClaim, *, is_resuming: bool = False) -> int | None:
         """Wait for a free slot, load the best cached prefix of the prompt into it, and return it. None if cancelled.
 
         `is_resuming` marks a response that gave up its slot midway. It goes first, and its prefill makes no stops.
@@ -72,7 +73,7 @@ class SlotPool:
         """
         self._arriving.add(claim)
         with self._condition:
-            if not self._wait_for_turn(claim, cancelled, is_resuming=is_resuming):
+            if not self._wait_for_turn(claim, is_resuming=is_resuming):
                 return None
             if not claim.is_idle:
                 self._load_from_disk(claim)
@@ -241,10 +242,11 @@ class SlotPool:
             self._schedule_persist(0).join(_CLOSE_SECONDS)
             self._disk.close()
 
-    def _wait_for_turn(self, claim: SlotClaim, cancelled: Cancelled, *, is_resuming: bool) -> bool:
+    def _wait_for_turn(self, claim: SlotClaim, *, is_resuming: bool) -> bool:
         """Wait until `claim` is first in line and the table has room for it. Return False if cancelled."""
         self._mark_arrived(claim)
-        while self._table.follow(claim) and not cancelled():
+        self._wait_for_interrupted_stream(claim)
+        while self._table.follow(claim) and not claim.cancelled():
             self._following.add(claim)
             self._condition.wait(_POLL_SECONDS)
             self._following.remove(claim)
@@ -253,7 +255,7 @@ class SlotPool:
         place_in_line = 0 if is_resuming else len(self._claims_in_line)
         self._claims_in_line.insert(place_in_line, claim)
         try:
-            while not cancelled():
+            while not claim.cancelled():
                 is_next = self._claims_in_line[0] is claim and self._table.has_room(claim)
                 # Check again, because a request that was ahead in line may now be prefilling a shared prefix.
                 if is_next and not self._table.follow(claim):
@@ -263,6 +265,14 @@ class SlotPool:
         finally:
             self._claims_in_line.remove(claim)
             self._condition.notify_all()
+
+    def _wait_for_interrupted_stream(self, claim: SlotClaim) -> None:
+        """Wait for the slot of a response that a claim may replace, if its client hangs up soon."""
+        deadline = time.monotonic() + _HANG_UP_SECONDS
+        while (streams := self._table.list_better_streams(claim)) and not claim.cancelled():
+            if time.monotonic() >= deadline and not any(stream.cancelled() for stream in streams):
+                return
+            self._condition.wait(_POLL_SECONDS)
 
     def _wait_for_arrivals(self) -> None:
         """Let simultaneous requests, such as choices, load their slots first. Each copy waits for a running step."""
@@ -336,10 +346,9 @@ class SlotLease:
     `queue_seconds` is how long it waited for its first slot.
     """
 
-    def __init__(self, pool: SlotPool, claim: SlotClaim, cancelled: Cancelled) -> None:
+    def __init__(self, pool: SlotPool, claim: SlotClaim) -> None:
         self._pool = pool
         self.claim = claim
-        self._cancelled = cancelled
         self._slot: int | None = None
         self.cached_tokens: int | None = None
         self.queue_seconds = 0.0
@@ -365,7 +374,7 @@ class SlotLease:
     def _acquire_slot(self, tokens: list[int], reserved_tokens: int, *, is_resuming: bool) -> None:
         """Start a new claim for the prompt `tokens`, and wait for its slot. `_slot` stays None if cancelled."""
         self.claim = self.claim.restart(tokens, reserved_tokens)
-        self._slot = self._pool.acquire(self.claim, self._cancelled, is_resuming=is_resuming)
+        self._slot = self._pool.acquire(self.claim, is_resuming=is_resuming)
 
     def _replace_tokens(self, tokens: list[int]) -> None:
         """Continue the response with another completion's tokens, which may differ from the slot's near their end."""

@@ -38,7 +38,7 @@ class FakeBackend:
             1, self.settings.context_tokens, True, lambda n_tokens, _: n_tokens, 1, CheckpointRules(0, 1)
         )
         prefill = prefill or Prefill(None, 1, lambda: False)
-        lease = SlotLease(SlotPool(SlotTable(shape, 0), None), SlotClaim([], 0), prefill.cancelled)
+        lease = SlotLease(SlotPool(SlotTable(shape, 0), None), SlotClaim([], 0, cancelled=prefill.cancelled))
         for each in (payload, *then):
             Completion(self, lease, self.gate, prefill, each, on_chunk).run()
         self.gate.leave(prefill)

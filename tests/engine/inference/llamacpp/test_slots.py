@@ -31,6 +31,7 @@ def _scale_down(monkeypatch):
     monkeypatch.setattr(prefixes, "_MIN_INTERVAL_TOKENS", 24)
     monkeypatch.setattr(slots, "_POLL_SECONDS", 0)
     monkeypatch.setattr(slots, "_PERSIST_DELAY_SECONDS", 3600)
+    monkeypatch.setattr(slots, "_HANG_UP_SECONDS", 0)
     monkeypatch.setattr(slot_table, "MAX_UNSHARED_TOKENS", MAX_UNSHARED_TOKENS)
 
 
@@ -51,8 +52,8 @@ class Harness:
     def serve(self, prompt, boundaries, output=(), *, rng=None, **fields):
         """Run a request for each token, as with penalties, and yield between steps. One that waits is cancelled."""
         polls = count()
-        claim = SlotClaim(prompt, 0, boundaries, boundaries[-1:], **fields)
-        with closing(SlotLease(self.pool, claim, lambda: next(polls) > 3)) as lease:
+        claim = SlotClaim(prompt, 0, boundaries, boundaries[-1:], cancelled=lambda: next(polls) > 3, **fields)
+        with closing(SlotLease(self.pool, claim)) as lease:
             tokens = list(prompt)
             for token in output:
                 is_prefilled = False
@@ -134,7 +135,7 @@ def test_simultaneous_requests_prefill_a_short_prompt_once_and_start_together(tm
     pool = harness.pool
 
     def start(_index):
-        lease = SlotLease(pool, SlotClaim(prompt, 0), lambda: False)
+        lease = SlotLease(pool, SlotClaim(prompt, 0))
         lease.reserve(list(prompt), 40)
         while lease.claim.position < len(prompt):
             with lease.open_request(len(prompt)) as request:
@@ -158,6 +159,23 @@ def test_request_that_arrives_during_a_prefill_gets_a_copy_at_its_end(tmp_path, 
     next(leader)
     assert harness.count_cached(prompt, [96]) == (99 if is_trimmable else 96)
     leader.close()
+
+
+@pytest.mark.parametrize("is_trimmable", [False, True])
+def test_message_that_overtakes_a_hang_up_gets_the_interrupted_slot(tmp_path, monkeypatch, is_trimmable):
+    monkeypatch.setattr(slots, "_HANG_UP_SECONDS", 30)
+    harness, prompt = Harness(tmp_path, is_trimmable=is_trimmable), [1] * 100
+    stream = harness.serve(prompt, [96], [2] * 5)
+    next(stream), next(stream)
+
+    def hang_up():
+        stream.close()
+        return False
+
+    with closing(SlotLease(harness.pool, SlotClaim([], 0, cancelled=hang_up))) as lease:
+        lease.reserve([1] * 96 + [3] * 10, 110)
+        assert lease.claim.position == 96
+    assert not harness.server.copies
 
 
 @pytest.mark.parametrize("has_kv_rows", [False, True])
