@@ -112,6 +112,21 @@ def test_drain_hands_over_every_conversation(homes, place):
     assert not [file for home in homes for file in home.find_files_containing(invent_text("first", 1000)[:40].encode())]
 
 
+def test_model_that_was_placed_before_a_peer_joined_hands_over_its_conversation(new_home, model):
+    desk, laptop = homes = new_home(), new_home()
+    for home in homes:
+        home.environment |= BACKEND_ENVS["llamacpp"]()
+    share_secret(homes)
+    desk.start("--threads", 1, name="desk")
+    desk.exo("place", model, "--engine", "llamacpp", "--context", CONTEXT, seconds=120).ok()
+    chat(desk, messages := [], invent_text("alone", 1000))
+    laptop.start("--threads", 1, name="laptop", peer=desk)
+    desk.exo("node", "drain", "desk", seconds=120).ok()
+    assert is_warm(chat(desk, messages, "and?"))
+    for home in homes:
+        home.stop()
+
+
 @pytest.mark.parametrize("engine", sample(ENGINES, "llamacpp", rest=pytest.mark.explore), indirect=True)
 def test_rollout_keeps_the_conversation(homes, model, engine):
     desk, _ = homes

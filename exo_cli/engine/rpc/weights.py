@@ -121,7 +121,7 @@ async def identify_weights(node: RpcContext, instance: Instance) -> str:
     parts = []
     for card in filter(None, (instance.model_card, instance.adapter)):
         digest = card.digest
-        if card.origin == node.node_id:  # A node without peers places a local model without hashing it.
+        if card.origin and not digest:  # A node without peers places a local model without hashing it.
             digest = (await node.store.add_digest(card)).digest
         parts.append(digest or f"{card.model_id}@{card.commit or ''}")
         if card.preset:
