@@ -17,6 +17,7 @@ from exo_cli.engine.rpc.handlers.gpu_warnings import list_gpu_warnings
 from exo_cli.engine.system.gpu.idle_gpus import advise
 from exo_cli.engine.system.machine import wsl
 from exo_cli.engine.system.machine.host import read_host_id
+from exo_cli.engine.system.software import llama_server
 from exo_cli.engine.system.software.llama_server import choose_build
 from exo_cli.ui import views
 from tests.support.builders import make_card, make_instance, make_node_facts, make_state
@@ -171,6 +172,15 @@ def test_doctor_names_the_remedy_for_a_build_that_is_too_old(tmp_path):
     _, fault = hardware_checks.check_engines(make_pc(), None, build)
     assert (fault.status, fault.remedy) == ("warning", "exo engine install")
     assert "is b9222, which is older than b12651, so exo can only host it" in fault.detail
+
+
+def test_installed_build_replaces_a_named_one_only_if_that_is_too_old(tmp_path, monkeypatch):
+    installed = tmp_path / "installed"
+    monkeypatch.setattr(llama_server, "find_installed_program", lambda: installed)
+    assert llama_server.locate_program(str(write_dated_program(tmp_path, 9222))) == installed
+    (tmp_path / "new").mkdir()
+    supported = write_dated_program(tmp_path / "new", 12651)
+    assert llama_server.locate_program(str(supported)) == supported
 
 
 @pytest.mark.parametrize(("mode", "status"), [("nat", "warning"), (None, "warning"), ("mirrored", "ok")])

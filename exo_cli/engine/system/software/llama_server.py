@@ -87,7 +87,7 @@ def locate_program(setting: str | None = None) -> Path | None:
     """Return the path of the llama.cpp program that `setting` (by default `EXO_LLAMA_SERVER`) names.
 
     `auto` takes the build that exo has installed, else `llama-server` or `llama` on PATH. The result is None for
-    `none`, and for `auto` if there is no program.
+    `none`, and for `auto` if there is no program. The installed build also replaces a named one that is too old.
 
     Raises:
         UsageError: The named program is missing.
@@ -100,7 +100,8 @@ def locate_program(setting: str | None = None) -> Path | None:
         return Path(found).absolute() if found else None
     path = os.path.expanduser(setting)  # noqa: PTH111  # Path drops a leading "./", and raises for an unknown user.
     if found := shutil.which(path):
-        return Path(found).absolute()
+        named, installed = Path(found).absolute(), find_installed_program()
+        return installed if installed and read_version(named).is_too_old else named
     if os.sep not in path:
         problem = "is not on PATH"
     elif os.path.lexists(path):
@@ -207,7 +208,8 @@ def _inspect_program(program: Path, _stamp: tuple[int, ...]) -> LlamaBuild:
     version = read_version(program)
     if version.is_too_old:
         age = f"is {version.name}, which is" if version.number else "is"
-        return LlamaBuild(program, fault=f"{program} {age} older than b{OLDEST_BUILD}, so exo can only host it")
+        fault = f"{program} {age} older than b{OLDEST_BUILD}, so exo can only host it through servers.toml"
+        return LlamaBuild(program, fault=fault)
     try:
         output = run_listing(build_command(program, "--list-devices"))
     except OSError as error:
