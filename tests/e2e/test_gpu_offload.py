@@ -15,8 +15,8 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
 def test_experts_that_exceed_both_devices_run_across_them_and_the_cpu(new_home, tmp_path):
-    caps = (6_000_000, 5_000_000)
-    model = write_ascii_model(tmp_path / "moe.gguf", layers=8, intermediate=128, experts=32)
+    caps = (11_000_000, 10_000_000)
+    model = write_ascii_model(tmp_path / "moe.gguf", layers=8, intermediate=128, experts=64)
     home = start_gpu_node(new_home(), caps)
     assert place_across_devices(home, model, caps)["offload"]["cpu_expert_layers"]
     assert measure_logprob_error(home, model, tuple(b"hi"), 4) < MAX_LOGPROB_ERROR
