@@ -20,8 +20,8 @@ HEADER = "\u010a<function=read>\u010a"  # Byte-level BPE writes a line break as 
 SUCCESSORS = {"<think>": "</think>", "</think>": "<tool_call>", "<tool_call>": HEADER, "</tool_call>": "<|im_end|>"}
 """The model begins a call by itself. The grammar then makes arguments of its random output."""
 GPU_BYTES = 70_000_000
-MAX_LOG_BYTES = 100_000
-"""A slot file has at least 400 kB of recurrent state."""
+MIN_SLOT_FILE_BYTES = 2 * 3 * 2 * 128 * 128 * 4
+"""Three layers' recurrent states and one checkpoint. The server also writes its log, and lavapipe its shaders."""
 AGENT = """\
 import json, os, sys
 import openai, psutil
@@ -77,7 +77,7 @@ def test_tool_loop_runs_with_experts_on_the_gpu_and_in_ram(new_home, tmp_path):
     first_usage, second_usage = (step["usage"] for step in steps)
     # The header is tokenized differently in a prompt, so the recurrent state returns to its last checkpoint.
     assert second_usage["prompt_tokens_details"]["cached_tokens"] >= first_usage["prompt_tokens"] - TAIL_TOKENS
-    assert steps[1]["written_bytes"] - steps[0]["written_bytes"] < MAX_LOG_BYTES
+    assert steps[1]["written_bytes"] - steps[0]["written_bytes"] < MIN_SLOT_FILE_BYTES
 
     [created] = wait_until(lambda: home.events("InstanceCreated"), "the log")
     [shard] = created["instance"]["shards"]
