@@ -3,8 +3,6 @@
 import re
 from dataclasses import dataclass
 
-from exo_cli.engine.core.topology import UNKNOWN_BUILD
-
 OLDEST_BUILD = 12651
 _OLDEST_MAJOR_VERSION = 1
 """That build's. It dates a program that reports no build number."""
@@ -32,6 +30,8 @@ class LlamaVersion:
     @property
     def name(self) -> str:
         """The build's tag, else its commit or `UNKNOWN_BUILD`."""
+        from exo_cli.engine.core.topology import UNKNOWN_BUILD  # A node starts its standby runner before pydantic.
+
         if self.number is not None:
             return f"b{self.number}"
         return self.commit or UNKNOWN_BUILD
@@ -56,7 +56,7 @@ def parse_version(version_text: str) -> LlamaVersion:
     match = _VERSION.search(version_text)
     if match is None:
         return LlamaVersion()
-    commit = None if match["commit"] == UNKNOWN_BUILD else match["commit"]
+    commit = None if match["commit"] == "unknown" else match["commit"]
     number = int(match["number"])
     if number >= _MIN_BUILD_NUMBER:
         return LlamaVersion(number, commit, is_too_old=number < OLDEST_BUILD)
