@@ -2,9 +2,8 @@
 
 from dataclasses import replace
 
-from exo_cli.engine.core.placement.gguf_memory import GgufMemory
 from exo_cli.engine.core.placement.ledger import NODE_LIMIT, RAM
-from exo_cli.engine.core.placement.offload import N_CHECKPOINTS
+from exo_cli.engine.core.placement.offload import N_CHECKPOINTS, count_checkpoint_bytes
 from exo_cli.engine.core.placement.plan import Plan
 
 MAX_CHECKPOINTS = 64
@@ -26,26 +25,20 @@ def remove_added_checkpoints(plan: Plan) -> Plan:
     return _resize(plan, N_CHECKPOINTS) if _count_set_bytes(plan) else plan
 
 
-def _count_checkpoint_bytes(plan: Plan) -> int:
-    memory = GgufMemory(
-        plan.problem.card, cache_tokens=1, n_slots=1, batch_tokens=1, kv_bits=plan.problem.command.kv_bits
-    )
-    return memory.checkpoint_bytes(plan.context_tokens)
-
-
 def _count_set_bytes(plan: Plan) -> int:
     """Return the size of a checkpoint for each slot and for a slot's copy, or 0 if the plan has no prompt cache."""
     offload = plan.shards[0].offload
     if offload is None or not offload.prompt_cache_bytes:
         return 0
-    return (offload.n_slots + 1) * _count_checkpoint_bytes(plan)
+    return (offload.n_slots + 1) * count_checkpoint_bytes(plan.problem.command, plan.context_tokens)
 
 
 def _resize(plan: Plan, n_checkpoints: int) -> Plan:
     first, *others = plan.shards
     assert first.offload is not None, "only llama.cpp's plans have checkpoints"
     n_added = n_checkpoints - first.offload.n_checkpoints
-    prompt_cache_bytes = first.offload.prompt_cache_bytes + n_added * _count_checkpoint_bytes(plan)
+    checkpoint_bytes = count_checkpoint_bytes(plan.problem.command, plan.context_tokens)
+    prompt_cache_bytes = first.offload.prompt_cache_bytes + n_added * checkpoint_bytes
     offload = first.offload.model_copy(
         update={"n_checkpoints": n_checkpoints, "prompt_cache_bytes": prompt_cache_bytes}
     )

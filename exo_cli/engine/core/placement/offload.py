@@ -138,6 +138,12 @@ def plan_stage(
     return _Planner(command, context_tokens, settings, budget._replace(ram_bytes=ram_bytes), stage).plan()
 
 
+def count_checkpoint_bytes(command: PlaceInstance, context_tokens: int) -> int:
+    """Return the size of one checkpoint of a slot, which is 0 for a model with only full attention."""
+    memory = GgufMemory(command.model_card, context_tokens, n_slots=1, batch_tokens=1, kv_bits=command.kv_bits)
+    return memory.checkpoint_bytes(context_tokens)
+
+
 def _llamacpp_order(device_and_budget: tuple[Device, int]) -> tuple[str, int]:
     """Return the sort key of a device that llama.cpp calls, say, `CUDA10`: its backend and its index."""
     device, _ = device_and_budget
@@ -568,7 +574,7 @@ class _Planner:
     def _to_offload(self, assignment: _Assignment) -> Offload:
         """Return an assignment's configuration and memory. With `--mmap-experts`, experts over budget stay on disk."""
         memory = self._size_model(self._card, on_gpu=bool(assignment.devices))
-        checkpoint_bytes = memory.checkpoint_bytes(self._context_tokens)
+        checkpoint_bytes = count_checkpoint_bytes(self._command, self._context_tokens)
         plan = self._build_plan(assignment, memory, checkpoint_bytes)
         gpu_bytes = sum(part.memory_bytes for part in assignment.devices)
         total_bytes = self._count_ram(assignment, plan, checkpoint_bytes) + gpu_bytes
