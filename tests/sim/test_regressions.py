@@ -17,7 +17,7 @@ from exo_cli.engine.core.consensus.handlers import PeerRequestHandler
 from exo_cli.engine.core.consensus.identity import IdentityGuard
 from exo_cli.engine.core.consensus.progress import ProgressTracker
 from exo_cli.engine.core.consensus.routes import RouteTable
-from exo_cli.engine.core.consensus.terms import next_epoch_term
+from exo_cli.engine.core.consensus.terms import next_epoch_term, term_epoch
 from exo_cli.engine.core.events import By
 from exo_cli.engine.core.protocol.commands import CordonNode, PromoteNode, Submission, UncordonNode
 from exo_cli.engine.core.protocol.messages import (
@@ -41,6 +41,7 @@ from tests.sim import test_rejoin
 from tests.sim.backups import take_backup
 from tests.sim.invariants import check_all
 from tests.sim.mutations import skip_replication_wait
+from tests.sim.scenario import make_world
 from tests.sim.search.cases import CASES
 from tests.sim.search.faults import Fault
 from tests.sim.search.past_bugs import campaign_against_any_rival
@@ -331,7 +332,34 @@ def count_on_votes_from_earlier_epochs(patch):
     patch.setattr(ProgressTracker, "list_possible_supporters", list_possible_supporters)
 
 
+def master_finds_a_rival_that_was_restored_to_before_it_joined():
+    world = make_world(1, 2)
+    n0, n1 = world.nodes.values()
+    n0.start()
+    world.run(5)
+    backup = take_backup(n0)
+    n1.start()
+    world.run(13)
+    for index, name in enumerate(("n1", "n0", "n1")):  # The term must get beyond the one that `n0` will start.
+        promotion = Submission(command_id=f"x{index}", by=By(node="n0"), command=PromoteNode(node_id=name))
+        n0.submit(promotion, lambda _: None)
+        world.run(world.now + 5)
+    assert n1.replica.is_master
+    backup.restore()
+    n0.start()
+    world.run(world.now + 45)
+    assert (n0.replica.is_master, n1.replica.is_master) == (False, True)
+
+
+def probe_only_other_epochs(patch):
+    def is_in_another_epoch(self, heartbeat):
+        return heartbeat.head >= 0 and term_epoch(heartbeat.term) != term_epoch(self._context.log.term)
+
+    patch.setattr(Election, "_may_not_know_this_master", is_in_another_epoch)
+
+
 MUTATIONS = {
+    master_finds_a_rival_that_was_restored_to_before_it_joined: probe_only_other_epochs,
     voter_ignores_heartbeat_of_earlier_master: follow_earlier_masters,
     voter_ignores_records_of_earlier_master: follow_earlier_masters,
     voter_ignores_log_tail_of_earlier_master: follow_earlier_masters,

@@ -377,7 +377,7 @@ class Election:
         """As master, check a peer's heartbeat for a rival. As follower, check it for a better master to follow."""
         context = self._context
         if context.is_master:
-            if heartbeat.head >= 0 and term_epoch(heartbeat.term) != term_epoch(context.log.term):
+            if self._may_not_know_this_master(heartbeat):
                 # The two masters may never have met. A probe names the rival, or tells it of this master.
                 context.follower.mark_lost(heartbeat.address)
             if not self._follows_unheard_rival(envelope.source, heartbeat):
@@ -409,6 +409,12 @@ class Election:
         was_outbid = source in self._rival_followers
         self._rival_followers.add(source)
         return was_outbid
+
+    def _may_not_know_this_master(self, heartbeat: PeerHeartbeat) -> bool:
+        """Return whether a peer is in another epoch, or leads in an earlier term, as it may after a restore."""
+        term = self._context.log.term
+        is_earlier_master = heartbeat.follower_count > 0 and heartbeat.term < term
+        return heartbeat.head >= 0 and (is_earlier_master or term_epoch(heartbeat.term) != term_epoch(term))
 
     def resolve_master_conflict(self, source: str, other: Hello | PeerHeartbeat, now: Now, effects: Effects) -> None:
         """As master, step down if the peer `source` has a better claim. Otherwise, move above its term."""

@@ -130,7 +130,7 @@ class Follower:
         self.link.contacted.add(address)
 
     def mark_lost(self, address: str) -> None:
-        """Have the master probe a node that timed out or is in another epoch, until that node follows it."""
+        """Have the master probe a node that timed out or may not know of it, until that node follows it."""
         if address:
             self.lost_addresses = {**self.lost_addresses, address: None}
         self.link.contacted.discard(address)
