@@ -39,6 +39,11 @@ class CheckpointRules(NamedTuple):
         return max(0, len(positions) + n_added - self.capacity)
 
 
+def find_checkpoint(positions: Sequence[int], limit: int) -> int:
+    """Return the last checkpoint at or before `limit`, or 0 if there is none."""
+    return max((position for position in positions if position <= limit), default=0)
+
+
 def rewind_checkpoints(positions: Sequence[int], cached_tokens: int) -> list[int]:
     """Return the checkpoints that a slot keeps when a request reuses `cached_tokens` of it."""
     return [position for position in positions if position <= cached_tokens + 1]  # A window resumes a token early.

@@ -17,7 +17,12 @@ from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple
 
-from exo_cli.engine.inference.llamacpp.checkpoints import CHECKPOINTS_PER_REQUEST, TAIL_TOKENS, CheckpointRules
+from exo_cli.engine.inference.llamacpp.checkpoints import (
+    CHECKPOINTS_PER_REQUEST,
+    TAIL_TOKENS,
+    CheckpointRules,
+    find_checkpoint,
+)
 from exo_cli.engine.inference.llamacpp.slot_claim import SlotClaim
 from exo_cli.engine.inference.prefixes import (
     BOUNDARY_TOLERANCE_TOKENS,
@@ -233,7 +238,7 @@ class SlotTable:
     def _predict_copy(self, claim: SlotClaim, position: int) -> PrefixEntry:
         """Return what a claim's slot will hold when its prefill has reached `position`."""
         rules = self.shape.checkpoint_rules
-        positions = [] if self.shape.is_trimmable else [*claim.checkpoints]
+        positions = claim.checkpoints  # A trimmable slot has none.
         if not self.shape.is_trimmable and position > claim.position:
             positions = sorted({*positions, *rules.predict(claim.position, position)})
         kept = positions[max(0, len(positions) - rules.capacity) :]
@@ -269,7 +274,7 @@ class SlotTable:
         request = ServerRequest(min([max_end, *claim.stops]))
         certain_tokens = claim.position
         if not claim.has_exact_position and not self.shape.is_trimmable:
-            certain_tokens = max((each for each in claim.checkpoints if each <= claim.position), default=0)
+            certain_tokens = find_checkpoint(claim.checkpoints, claim.position)
         unshared_end = certain_tokens + MAX_UNSHARED_TOKENS
         if self.shape.has_kv_rows and request.end > unshared_end:
             if not self.list_other_accounts(claim):
@@ -289,7 +294,7 @@ class SlotTable:
         """Whether a claim's next request may evict a checkpoint that its conversation needs, and a copy would pay."""
         endangered = self.shape.checkpoint_rules.list_endangered(claim.checkpoints)
         for boundary in claim.kept_boundaries:
-            checkpoint = max((position for position in claim.checkpoints if position <= boundary), default=0)
+            checkpoint = find_checkpoint(claim.checkpoints, boundary)
             if boundary > claim.position or checkpoint not in endangered:
                 continue
             gained_tokens = checkpoint - self._count_saved_tokens(claim.tokens, boundary)
@@ -446,7 +451,7 @@ class SlotTable:
         for end in sorted({*claim.stops, len(claim.tokens)}):
             positions += self.shape.checkpoint_rules.predict(start, end)
             start = end
-        return max((position for position in positions if position <= length), default=0)
+        return find_checkpoint(positions, length)
 
     def _is_worth_copy(self, gained_tokens: int, length: int) -> bool:
         """Whether to copy `length` tokens in order to spare a later prompt the prefill of `gained_tokens`."""
